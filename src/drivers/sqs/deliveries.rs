@@ -22,10 +22,10 @@ use super::queue::Queue;
 use super::receiver::Receiver;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::publishing::outcome::is_unknown;
-use crate::engine::Action;
+use crate::engine::{Action, log};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::DeadLetter;
+use crate::source::{Cause, DeadLetter};
 
 /// The largest batch that SQS takes.
 pub(super) const BATCH: usize = 10;
@@ -65,6 +65,8 @@ pub(super) struct Received {
     message: Option<Message>,
     /// True after an ack, or after SQS has confirmed a copy. Then each further settlement only deletes the message.
     is_finished: AtomicBool,
+    /// True if that copy is in the dead-letter queue.
+    has_dead_letter: AtomicBool,
 }
 
 impl Deliveries {
@@ -82,6 +84,7 @@ impl Deliveries {
                 receipt: received.receipt_handle.unwrap_or_default(),
                 message: (!self.only_reads).then(|| message.clone()),
                 is_finished: false.into(),
+                has_dead_letter: false.into(),
             };
             messages.push((message, Arc::new(token)));
         }
@@ -125,7 +128,33 @@ impl Deliveries {
             batches.push(self.settle_batch(batch, &settled));
         }
         let results: Vec<_> = stream::iter(batches).buffered(BATCHES).try_collect().await?;
-        Ok(results.concat())
+        let results = results.concat();
+        for ((token, action), _) in batch.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+            self.log_dead_letter(token, action);
+        }
+        Ok(results)
+    }
+
+    /// Warns if a retry or a requeue has succeeded, and yet its message ends as a dead letter.
+    fn log_dead_letter(&self, token: &Token, action: &Action) {
+        let (Action::Retry { .. } | Action::Requeue, Some(received)) = (action, &token.message) else {
+            return;
+        };
+        let queue = &self.queue.text;
+        if token.is_finished.load(Ordering::Relaxed) {
+            // The dead letter was stored, but the first delete failed. The engine took that for a refusal.
+            if let Action::Retry { message, .. } = action
+                && token.has_dead_letter.load(Ordering::Relaxed)
+            {
+                log::moved(queue, message);
+            }
+        } else if self.checks.known().settings.policy.moves_after(token.receives) {
+            let cause = Cause::new("max_receive_count").with_detail(reason_for_return(action));
+            tracing::warn!(
+                target: "windlass::sqs", queue, id = received.id(), attempt = received.attempt(), cause = %Escaped(cause),
+                "a message will be dead-lettered by the redrive policy"
+            );
+        }
     }
 
     /// Settles up to 10 messages, with one request for each kind of change. Does not extend the leases of `settled`.
@@ -176,7 +205,11 @@ impl Deliveries {
             Action::Extend if left.is_zero() => return Err(Error::new(ErrorKind::Stale, "extend")),
             Action::Extend => return Ok(Some(left.min(self.receiver.lease))),
             _ if token.is_finished.load(Ordering::Relaxed) => None,
-            Action::DeadLetter(letter) => Box::pin(self.dead_letter(letter)).await.map(|()| None)?,
+            Action::DeadLetter(letter) => {
+                Box::pin(self.dead_letter(letter)).await?;
+                token.has_dead_letter.store(true, Ordering::Relaxed);
+                None
+            }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
             Action::Retry { message, .. } if self.must_hold(message) => {
                 let text = "SQS cannot store the cause of a refused dead letter in this message";
@@ -267,5 +300,14 @@ impl Deliveries {
             client.change_message_visibility_batch().queue_url(url).set_entries(Some(entries.clone())).send()
         });
         Ok(changed.await?.failed)
+    }
+}
+
+/// Returns why a retry or a requeue has returned its message. SQS does not record that when it moves the message.
+fn reason_for_return(action: &Action) -> String {
+    let Action::Retry { message, .. } = action else { return "requeued on its last receive".to_owned() };
+    match DeadLetter::pending(message) {
+        Some(letter) => DeadLetter::attempts_and_cause(&letter).1.to_string(),
+        None => message.last_error().unwrap_or("retried on its last receive").to_owned(),
     }
 }

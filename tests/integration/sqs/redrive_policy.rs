@@ -7,7 +7,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{DeadLetter, Nack, SourceOptions};
 use windlass::{ErrorKind, Message};
 
-use crate::gateway::{Gateway, Rule};
+use crate::gateway::{Gateway, Rule, error};
 use crate::plain::Plain;
 use crate::support::{Logs, Server, log_to, receive, until};
 use crate::{broker, dead_letter_next, shared_server, url};
@@ -76,6 +76,73 @@ async fn the_policy_still_ends_the_retries_of_a_failing_message() {
     source.nack(receive(&source).await.receipt, Nack::retry_after(Duration::ZERO, "test")).await.unwrap();
     queue.exhaust().await;
     assert_eq!(target.peek().await.message_attributes, None, "the message was copied");
+}
+
+const WILL_MOVE: &str = "WARN message=a message will be dead-lettered by the redrive policy";
+
+#[tokio::test]
+async fn only_the_retry_on_the_last_receive_warns_that_the_policy_will_move_it() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (queue, target) = pair("last-retry", 2).await;
+    let broker = broker(shared_server().await);
+    broker.publish(&queue.name, Message::new("{}").with_id("a")).await.unwrap();
+    let source = broker.source(&queue.name).await.unwrap();
+    for warnings in [0, 1] {
+        let retry = Nack::retry_after(Duration::ZERO, "no\nstock");
+        source.nack(receive(&source).await.receipt, retry).await.unwrap();
+        assert_eq!(logs.count("dead-lettered"), warnings, "{}", logs.text());
+    }
+    let fields = r#"queue="last-retry" id="a" attempt=2 cause=max_receive_count: no\nstock"#;
+    assert_eq!(logs.count(&format!("{WILL_MOVE} {fields}")), 1, "{}", logs.text());
+    queue.exhaust().await;
+    assert_eq!(target.count().await, 1);
+}
+
+#[tokio::test]
+async fn a_requeue_on_the_last_receive_warns_unless_a_copy_replaces_the_message() {
+    for (name, target, warnings) in [("last-stop", "stopped", 0), ("last-stop.fifo", "stopped.fifo", 1)] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let queue = Plain::with_policy(name, &Plain::new(target).await, 1).await;
+        let broker = broker(shared_server().await);
+        broker.publish(&queue.name, "{}").await.unwrap();
+        let source = broker.source(&queue.name).await.unwrap();
+        source.nack(receive(&source).await.receipt, Nack::requeue_now("stop")).await.unwrap();
+        assert_eq!(logs.count(WILL_MOVE), warnings, "{}", logs.text());
+    }
+}
+
+#[tokio::test]
+async fn a_refused_dead_letter_on_its_last_receive_warns_with_its_cause() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (queue, _) = pair("last-refusal", 1).await;
+    queue.send("{}").await;
+    let gateway = Gateway::denying(|call| call.action == "SendMessage").await;
+    let source = gateway.broker().source(&queue.name).await.unwrap();
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("declined")).await.unwrap_err();
+    source.close().await.unwrap();
+    assert_eq!(logs.count(WILL_MOVE), 1, "{}", logs.text());
+    assert_eq!(logs.count("attempt=1 cause=max_receive_count: declined"), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn a_dead_letter_whose_original_is_deleted_at_the_second_try_gets_one_warning() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (queue, target) = pair("deleted-late", 1).await;
+    queue.send("{}").await;
+    let mut refusal = Some(error(400, "AccessDenied"));
+    let gateway = Gateway::start(move |call| {
+        refusal.take_if(|_| call.action == "DeleteMessageBatch").map_or(Rule::Pass, Rule::Reply)
+    });
+    let source = gateway.await.broker().source(&queue.name).await.unwrap();
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("declined")).await.unwrap_err();
+    source.close().await.unwrap();
+    assert_eq!((queue.count().await, target.count().await), (0, 1));
+    let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+    assert!(warning.ends_with("attempt=1 cause=declined") && logs.count(WILL_MOVE) == 0, "{}", logs.text());
 }
 
 #[tokio::test]
