@@ -11,7 +11,6 @@ use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use super::LOG;
 use super::api::Api;
 use super::connection::Session;
 use super::message;
@@ -20,7 +19,7 @@ use super::parts;
 use super::pull::Puller;
 use super::receiver::{Delivered, Hazards, Receiver, Token, lock};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::engine::Action;
+use crate::engine::{Action, log};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -128,9 +127,22 @@ impl Settler<'_> {
         sent.into_iter().chain(copied).for_each(|(index, result)| results[index] = result);
         // A delivery outlives its connection, so the engine can repeat the batch on a new one.
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-        match errors.find(|error| error.kind() == ErrorKind::Disconnected) {
-            Some(error) => Err(error.clone()),
-            None => Ok(results),
+        if let Some(error) = errors.find(|error| error.kind() == ErrorKind::Disconnected) {
+            return Err(error.clone());
+        }
+        self.log_late_dead_letters(batch, &results);
+        Ok(results)
+    }
+
+    /// Warns about dead letters that were stored, but whose first ack failed. The engine takes them for refused ones, and
+    /// asks for a retry, which only repeats the ack.
+    fn log_late_dead_letters(&self, batch: &[(Token, Action)], results: &[Result<()>]) {
+        for ((_, action), result) in batch.iter().zip(results) {
+            if let (Action::Retry { message, .. }, Ok(())) = (action, result)
+                && let Some(letter) = DeadLetter::pending(message)
+            {
+                log::moved(&self.receiver.names.queue, &letter);
+            }
         }
     }
 
@@ -212,7 +224,10 @@ impl Settler<'_> {
         let copy = async {
             match letter {
                 Some(letter) => self.copy(letter).await,
-                None => self.copy(&self.last_delivery(token).await?).await,
+                None => {
+                    let letter = self.last_delivery(token).await?;
+                    self.copy(&letter).await.inspect(|()| log::moved(&self.receiver.names.queue, &letter))
+                }
             }
         };
         let copied = self.session.unless_silent(LIMIT, copy).await;
@@ -225,10 +240,6 @@ impl Settler<'_> {
         let (message, _) =
             self.receiver.read(self.api(), token.durable(), &token.frame, token.numbers).await?;
         let names = &self.receiver.names;
-        tracing::warn!(
-            target: LOG, queue = names.queue, id = message.id(),
-            "dead-lettering a message instead of a requeue, because `max_deliver` would drop it"
-        );
         if names.is_dead_letter_queue() {
             return Ok(message);
         }

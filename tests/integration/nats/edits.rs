@@ -97,6 +97,8 @@ async fn a_longer_lease_applies_to_an_open_source_and_to_its_redrive_queue() {
 
 #[tokio::test]
 async fn a_new_max_deliver_drops_no_message_and_stops_the_fetching_until_it_is_removed() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let (_nats, plain, broker) = with_stream().await;
     let source = open(&broker).await;
     for body in ["retried", "requeued"] {
@@ -112,6 +114,8 @@ async fn a_new_max_deliver_drops_no_message_and_stops_the_fetching_until_it_is_r
     let letters = DeadLetters::new(&broker, "ORDERS").options(group("billing")).list().await.unwrap();
     assert_eq!((letters.len(), &letters[0].body()[..]), (1, &b"requeued"[..]));
     assert_eq!(DeadLetter::of(&letters[0]).unwrap().cause.code(), "max_deliver");
+    let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+    assert!(warning.contains("attempt=1 cause=max_deliver: "), "{warning}");
 
     let refused = bounded("the error", source.receive()).await;
     assert!(assert_error(refused, ErrorKind::Unsupported, "set `max_deliver` to -1").is_transient());
