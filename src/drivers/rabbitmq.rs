@@ -24,6 +24,7 @@ mod failing;
 pub(crate) mod fuzz;
 mod guard;
 mod lanes;
+mod last_deliveries;
 mod marker;
 mod message;
 mod object;

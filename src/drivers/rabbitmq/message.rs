@@ -16,13 +16,20 @@ use crate::message::amqp::ForCopies;
 pub use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
 
+/// Returns the number of earlier deliveries that a quorum queue counts towards its delivery limit.
+pub(super) fn broker_count(delivery: &Delivery) -> i64 {
+    // On a first delivery, this header comes from the publisher.
+    let headers = delivery.properties.headers().as_ref().filter(|_| delivery.redelivered);
+    let count = headers.and_then(|headers| headers.inner().get("x-delivery-count"));
+    count.and_then(|count| read(count).as_i64()).unwrap_or(0)
+}
+
 /// Converts a delivery.
 pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
+    let returned = broker_count(&delivery);
     let Delivery { exchange, routing_key, redelivered, properties, data, .. } = delivery;
     let mut headers = properties.headers().as_ref().map(read_table).unwrap_or_default();
-    // On a first delivery, this header comes from the publisher.
-    let returned = headers.get("x-delivery-count").and_then(HeaderValue::as_i64).filter(|_| redelivered);
-    let (attempt, unsettled) = take_counts(&mut headers, returned.unwrap_or(0), from);
+    let (attempt, unsettled) = take_counts(&mut headers, returned, from);
     let deaths = Death::all_in(&headers);
     let text = |text: &Option<ShortString>| text.as_ref().map(|text| text.as_str().to_owned());
     let mut message = match text(properties.message_id()) {

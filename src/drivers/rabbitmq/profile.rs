@@ -59,6 +59,11 @@ impl Profile {
         self.declaration.as_ref()?.delivery_limit()
     }
 
+    /// Returns the delivery limit, if the arguments show that the queue dead-letters a message that exceeds it.
+    pub(super) fn dead_letter_limit(&self) -> Option<i64> {
+        self.text("x-dead-letter-exchange").and(self.delivery_limit()).filter(|_| !self.is_unlimited())
+    }
+
     pub(super) fn is_unlimited(&self) -> bool {
         self.kind == Kind::Classic || self.delivery_limit().is_some_and(|limit| limit >= DELIVERY_LIMIT)
     }

@@ -19,7 +19,8 @@ use super::acks::{Acks, Burst, Turnover};
 use super::ceiling::{Ceiling, Timeout};
 use super::channel::Channel;
 use super::errors::classify;
-use super::message::received;
+use super::last_deliveries::LastDeliveries;
+use super::message::{broker_count, received};
 use super::profile::{Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq_rules::ReadFrom;
@@ -58,6 +59,8 @@ pub(super) struct Reading {
     pub(super) tenure: Tenure,
     /// See [`is_requeued_as_copy`].
     pub(super) safe_requeues: u32,
+    /// See [`dead_letter_limit`](super::profile::Profile::dead_letter_limit).
+    pub(super) dead_letter_limit: Option<i64>,
     pub(super) has_dead_letters: bool,
     /// True if the queue may report an exceeded `consumer_timeout` by ending the consumer, without a reason.
     pub(super) cancels_late_consumers: bool,
@@ -78,6 +81,7 @@ pub(super) struct Subscription {
     /// Has the tags of `pushed`, too.
     pub(super) acks: Acks,
     pub(super) pushed: Pushed<Token>,
+    pub(super) last_deliveries: LastDeliveries,
     /// The unsettled deliveries of the last message that arrived.
     last_failures: Option<u32>,
     /// The time of the last fetch.
@@ -155,6 +159,7 @@ impl Subscription {
             queue,
             acks: Acks::default(),
             pushed: Pushed::new(),
+            last_deliveries: LastDeliveries::default(),
             last_failures: None,
             fetched_at: SystemClock.now(),
             is_silent: false,
@@ -319,7 +324,11 @@ impl Subscription {
         self.may_have_returns = delivery.redelivered;
         let is_redelivered = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
+        let is_last = self.reading.dead_letter_limit.is_some_and(|limit| broker_count(&delivery) >= limit);
         let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
+        if is_last {
+            self.last_deliveries.insert(tag, &message, &self.acks);
+        }
         // Other replicas take most requeued messages, so `own_returns` can be too high. A suspect is never among them.
         let is_own_return =
             is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);

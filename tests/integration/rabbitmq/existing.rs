@@ -419,3 +419,30 @@ async fn a_loop_that_ends_at_a_message_keeps_the_order_of_a_single_active_consum
     let queue = Foreign::new("single-exits", arguments).await;
     crate::support::exits::check_keeps_order(&queue.node.uri(), "single-exits").await;
 }
+
+/// The user may not publish the copy that would replace a requeue, so each stop counts, except since RabbitMQ 4.3.
+#[tokio::test]
+async fn a_stop_warns_if_and_only_if_the_delivery_limit_dead_letters_its_message() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let letters = Foreign::new("last-delivery-letters", json!({})).await;
+    letters.bind("last-exchange", "last-delivery").await;
+    let arguments =
+        json!({"x-queue-type": "quorum", "x-delivery-limit": 1, "x-dead-letter-exchange": "last-exchange"});
+    let queue = Foreign::new("last-delivery", arguments).await;
+    queue.fill(0..1, 10).await;
+    let broker = queue.connect([".*", "^last-exchange$", ".*"]).await;
+    for stops in 1..=2 {
+        let source = broker.source(&queue.name).await.unwrap();
+        let _held = receive(&source).await;
+        source.close().await.unwrap();
+        if stops == 1 || queue.node.series() >= Series(4, 3) {
+            queue.until_counts(1, 0).await;
+            assert!(logs.dead_letters().is_empty(), "{}", logs.text());
+        } else {
+            letters.until_counts(1, 0).await;
+            let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+            assert!(warning.contains(r#"id="0" attempt=1 cause=delivery_limit: "#), "{warning}");
+        }
+    }
+}

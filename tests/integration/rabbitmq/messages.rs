@@ -13,7 +13,7 @@ use windlass::source::{Cause, DeadLetter, Delivery, Nack};
 use windlass::{Broker, ErrorKind, Message, MessageSource};
 
 use crate::support::rabbit::{Node, QueueType, Raw};
-use crate::support::{bounded, receive, until, until_some};
+use crate::support::{Logs, bounded, log_to, receive, until, until_some};
 use crate::{broker_with, until_ready};
 
 const SOON: Duration = Duration::from_millis(10);
@@ -118,11 +118,15 @@ async fn a_message_whose_headers_fill_a_frame_is_dead_lettered_without_the_large
     let headers = [("large", large), ("small", AMQPValue::Boolean(true))];
     let (_, broker, queues) = publish_with_headers("large", &headers).await;
     for queue in queues {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
         let source = broker.source(&queue).await.unwrap();
         retry(&source).await;
         let letters = broker.browse(&format!("{queue}.dlq"), 10).await.unwrap();
         assert_eq!(letters.len(), 1);
         assert_eq!(DeadLetter::of(&letters[0]).unwrap().cause.code(), "not_retryable");
+        let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+        assert!(warning.contains("attempt=1 cause=not_retryable: "), "{warning}");
         assert!(letters[0].headers().get("large").is_none() && letters[0].headers().get("small").is_some());
     }
 }

@@ -36,6 +36,7 @@ impl RabbitDriver {
             } else {
                 setup.profile.safe_requeues()
             },
+            dead_letter_limit: setup.profile.dead_letter_limit(),
             has_dead_letters: setup.dead_letters.queue == self.queue,
             cancels_late_consumers: setup.profile.kind != Kind::Classic,
         };
@@ -194,7 +195,8 @@ impl RabbitDriver {
         }
         let Some(mut subscription) = self.lock().take() else { return Ok(()) };
         subscription.resume_acks();
-        if !subscription.has_ended() {
+        let holds_messages = !subscription.has_ended();
+        if holds_messages {
             // Closing the channel ends the consumers, which is no timeout.
             subscription.cancel(None);
         }
@@ -206,7 +208,11 @@ impl RabbitDriver {
             let _ = channel.queue_delete((&*self.queue()).into(), Default::default()).await;
         }
         // The reply comes after the broker has processed all earlier acks.
-        channel.run(channel.close(200, "".into())).await.map_err(|error| classify("close", &error))
+        channel.run(channel.close(200, "".into())).await.map_err(|error| classify("close", &error))?;
+        if holds_messages {
+            subscription.last_deliveries.log_unsettled(&self.queue, &subscription.acks);
+        }
+        Ok(())
     }
 
     /// Requeues the pushed messages of a classic queue, for which closing would count as a [crash](super::crashes).

@@ -8,7 +8,7 @@ use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::rabbitmq_rules::{Wait, counted_for};
-use crate::engine::Action;
+use crate::engine::{Action, log};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::LOG;
@@ -164,7 +164,9 @@ impl RabbitDriver {
                 let cause = Cause::new("not_retryable").with_detail(Chain(&error).to_string());
                 let (attempts, at) = (copy.attempt().saturating_sub(1), SystemClock.wall());
                 let letter = DeadLetter { cause, attempts, queue: self.queue_name().to_owned(), at };
-                self.dead_letter(token, letter.write_to(&copy)).await
+                self.dead_letter(token, letter.write_to(&copy)).await?;
+                log::dead_lettered(self.queue_name(), copy.id(), attempts, &letter.cause);
+                Ok(())
             }
             Err(error) if error.kind() == ErrorKind::Refused => {
                 self.with(token, |open| open.acks.hold(token.tag)).and(Err(error))
