@@ -17,6 +17,14 @@ broker_tests! {
     async { windlass::open("memory:").await.unwrap() };
 }
 
+crate::support::cases::case!(
+    run,
+    handler_cases,
+    tokio::test,
+    long_retries_outlast_an_outage_a_deploy_and_a_broken_replica,
+    async { windlass::open("memory:").await.unwrap() }
+);
+
 #[tokio::test]
 async fn main_prints_an_error_with_its_causes() {
     let broker = windlass::open("memory:").await.unwrap();

@@ -18,6 +18,7 @@ use windlass::{
     QueueConsumer,
 };
 
+use super::replicas::Replicas;
 use super::wait::{bounded, is_empty, receive, until, until_some};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,6 +39,7 @@ macro_rules! handler_tests {
                 a_message_without_a_kind_is_not_ignored: $broker,
                 a_failing_route_and_an_unknown_kind_hold_up_no_other: $broker,
                 a_job_stops_when_idle_and_later_runs_get_its_retry: $broker,
+                long_retries_outlast_an_outage_a_deploy_and_a_broken_replica: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -246,4 +248,14 @@ pub async fn a_job_stops_when_idle_and_later_runs_get_its_retry(broker: &Broker)
     bounded("the runs have imported all rows", runs).await;
     assert_eq!(acked, 20);
     until("the queue is empty", || is_empty(broker, queue)).await;
+}
+
+/// The deploy and the broken replica come while the messages of the outage wait for their third attempt, so the case
+/// takes little more than their delays of 1 s and 4 s.
+pub async fn long_retries_outlast_an_outage_a_deploy_and_a_broken_replica(broker: &Broker) {
+    let mut replicas = Replicas::start(broker, "handlers-long-retries").await;
+    replicas.go_through_outage().await;
+    replicas.deploy().await;
+    replicas.break_one().await;
+    replicas.finish().await;
 }

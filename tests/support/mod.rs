@@ -25,6 +25,7 @@ pub mod mixed_cases;
 pub mod once_cases;
 pub mod ports;
 mod properties;
+mod replicas;
 mod sizes;
 pub mod sqlite;
 pub mod stored;

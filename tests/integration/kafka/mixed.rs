@@ -33,6 +33,7 @@ handler_tests! {
     connect(),
     connect();
     skip a_loop_keeps_the_leases_of_its_deliveries: "no leases";
+    slow long_retries_outlast_an_outage_a_deploy_and_a_broken_replica: "each start and stop waits for a rebalance; see `tests/run long`";
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
