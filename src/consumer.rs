@@ -22,6 +22,7 @@ mod control;
 mod decision;
 mod drain;
 mod event;
+mod failing_key;
 mod handle;
 mod idle;
 mod in_flight;

@@ -31,6 +31,8 @@ pub(super) struct Announcer<'a> {
     suspected: Vec<usize>,
     /// The reason to hold back, and the time at which it began.
     holding_back: Option<(StallReason, Instant)>,
+    /// The time since which a circuit breaker has not been closed.
+    circuit_since: Option<Instant>,
     /// The reason of the stall, and the time at which it began.
     stall: Option<(StallReason, Instant)>,
     /// The start of the newest call that was logged as a long one.
@@ -60,6 +62,7 @@ impl<'a> Announcer<'a> {
             alarms: Alarms::default(),
             suspected: Vec::new(),
             holding_back: None,
+            circuit_since: None,
             stall: None,
             long_call: None,
             long_calls: WarningLimit::default(),
@@ -70,6 +73,7 @@ impl<'a> Announcer<'a> {
     pub(super) fn announce(&mut self, view: View, is_due: bool, now: Instant) {
         let is_due = is_due || self.deadline().is_some_and(|deadline| deadline <= now);
         self.announce_routes(now);
+        self.announce_circuit(now);
         if self.announce_status(view, now) || is_due {
             self.announce_progress(now);
         }
@@ -109,6 +113,20 @@ impl Announcer<'_> {
         self.suspected = suspected;
     }
 
+    /// Announces that a circuit has opened, or closed. A failed trial changes nothing for the reader.
+    fn announce_circuit(&mut self, now: Instant) {
+        if self.control.circuit_opens_until().is_some() {
+            self.circuit_since.get_or_insert(now);
+            if self.alarms.raise(Trouble::Circuit, now) {
+                self.log_holding_back(StallReason::CircuitOpen, false, now);
+            }
+        } else if let Some(since) = self.circuit_since.take()
+            && self.alarms.clear(Trouble::Circuit)
+        {
+            self.log_end_of_holding_back(StallReason::CircuitOpen, now - since);
+        }
+    }
+
     /// Announces the reason to hold back. Returns true if it has changed.
     fn announce_status(&mut self, view: View, now: Instant) -> bool {
         let next = reason_to_hold_back(view.status);
@@ -125,8 +143,11 @@ impl Announcer<'_> {
             self.alarms.raise_if(is_outage && view.is_dead_lettering, Trouble::DeadLettering, now);
         let Some(reason) = next else { return has_changed };
         let waits_for_other_queue = self.announce_other_queue(reason, now);
-        // Each route has its own lines.
-        let has_own_line = !(waits_for_other_queue || is_outage && self.control.routes.is_some());
+        let has_own_line = match reason {
+            StallReason::CircuitOpen => false,
+            StallReason::SuspectedOutage => self.control.routes.is_none(),
+            _ => !waits_for_other_queue,
+        };
         let begins = self.alarms.raise_if(has_own_line, Trouble::HoldingBack(reason), now);
         if begins || begins_dead_lettering {
             self.log_holding_back(reason, view.is_dead_lettering, now);
@@ -158,15 +179,18 @@ impl Announcer<'_> {
 
     fn end_holding_back(&mut self, status: Status, now: Instant) {
         let Some((reason, since)) = self.holding_back.take() else { return };
-        let queue = &*self.control.queue;
         #[cfg(feature = "metrics")]
-        count(Gauge::HoldingBack, queue, reason.name(), false);
+        count(Gauge::HoldingBack, &self.control.queue, reason.name(), false);
         let was_logged =
             self.alarms.clear(Trouble::HoldingBack(reason)) | self.alarms.clear(Trouble::OtherQueue);
         if was_logged && status == Status::Running {
-            let reason = reason.name();
-            tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
+            self.log_end_of_holding_back(reason, now - since);
         }
+    }
+
+    fn log_end_of_holding_back(&self, reason: StallReason, lasted: Duration) {
+        let queue = &*self.control.queue;
+        tracing::info!(queue, reason = reason.name(), ?lasted, "the consumer no longer holds back");
     }
 
     fn log_holding_back(&self, reason: StallReason, is_dead_lettering: bool, now: Instant) {
@@ -269,7 +293,13 @@ impl Announcer<'_> {
         let is_explained_by_status = self.holding_back.is_some_and(|(reason, _)| {
             reason == stall.reason && (reason == StallReason::Paused || self.is_trouble(reason))
         });
-        if !self.alarms.raise_if(!is_explained_by_status, Trouble::Stall(stall.reason), now) {
+        let is_explained_by_circuit =
+            stall.reason == StallReason::CircuitOpen && self.circuit_since.is_some();
+        if !self.alarms.raise_if(
+            !is_explained_by_status && !is_explained_by_circuit,
+            Trouble::Stall(stall.reason),
+            now,
+        ) {
             return;
         }
         let queue = &*self.control.queue;

@@ -332,8 +332,9 @@ impl Control {
 
     pub(super) fn progress(&self) -> Progress {
         let (calls, now) = (self.calls(), self.update(|_, now| now));
-        let blockage =
-            innermost(&*self.source).internals().and_then(|source| source.blockage.borrow().clone());
+        let engine = innermost(&*self.source).internals();
+        let blockage = engine.as_ref().and_then(|engine| engine.blockage.borrow().clone());
+        let are_keys_blocking = engine.is_some_and(|engine| *engine.keys.are_blocking.borrow());
         let is_circuit_closed = self.circuit_opens_until().is_none();
         self.read(|state| {
             let situation = Situation {
@@ -341,6 +342,7 @@ impl Control {
                 blockage,
                 calls: &calls,
                 failing_key: state.scheduler.failing_key(),
+                are_keys_blocking,
                 is_circuit_closed,
                 suspect_queue: state.suspect_queue.as_deref(),
             };

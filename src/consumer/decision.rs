@@ -22,7 +22,7 @@ use crate::error::{Escaped, panic_text};
 use crate::handler::{Direction, HandlerError, Outcome, Record};
 use crate::message::Message;
 use crate::source::crashes::{self, Losses, Suspicion};
-use crate::source::{Cause, Nack, Settlement};
+use crate::source::{Cause, Nack, Settlement, key_facts};
 use crate::warnings::{limited_error, limited_warn};
 
 /// From this attempt on, a message of a batch runs alone.
@@ -278,6 +278,12 @@ fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
         };
         if take(&mut is_first) {
             state.watchdog.failures.note_failure(in_flight, failure, nack.delay(), now);
+            if let Some(key) = in_flight.message.key_in_queue()
+                && !matches!(nack, Nack::DeadLetter { .. })
+                && key_facts(&*control.source).keeps_order()
+            {
+                state.watchdog.failures.note_held_key(&key, &in_flight.message, &failure.cause);
+            }
         }
         if control.rules.stays_in_place(in_flight) {
             state.scheduler.note_failing_key(in_flight, failure, now);

@@ -183,7 +183,7 @@ impl ConsumerHandle {
         self.0.0.read(|state| state.stats)
     }
 
-    /// Returns the health of the source. Failing handlers do not change it, but the [`status`](Self::status).
+    /// Returns the health of the source. Failing handlers do not change it; they show in the [`progress`](Self::progress).
     pub fn health(&self) -> Health {
         self.0.0.source.health()
     }

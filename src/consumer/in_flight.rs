@@ -186,10 +186,13 @@ impl InFlight {
 }
 
 impl Decision {
-    /// Returns the failure of a message that will return, unless an outage explains it.
-    pub(super) fn retried_failure(&self) -> Option<&CallFailure> {
+    /// Returns the failure and the delay of a message that will return, unless an outage explains it.
+    pub(super) fn retried_failure(&self) -> Option<(&CallFailure, Duration)> {
         let failure = self.failure.as_deref().filter(|_| !self.is_postponed)?;
-        (!matches!(self.settlement, Settlement::Nack(Nack::DeadLetter { .. }))).then_some(failure)
+        match &self.settlement {
+            Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. }) => None,
+            Settlement::Nack(nack) => Some((failure, nack.delay())),
+        }
     }
 
     /// Returns the decision that holds if the consumer stops before anything else happens to the message.

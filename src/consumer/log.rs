@@ -3,6 +3,7 @@
 mod failing;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use self::failing::FailingMessages;
 use super::call_failure::CallFailure;
@@ -74,10 +75,10 @@ impl ResultLog {
         }
     }
 
-    /// Records a failure after which the message returns. Warns if it keeps failing.
-    pub(crate) fn failed(&self, message: &Message, failure: &CallFailure) {
+    /// Records a failure after which the message returns in `delay`. Warns if it keeps failing.
+    pub(crate) fn failed(&self, message: &Message, failure: &CallFailure, delay: Duration) {
         let now = self.clock.now();
-        if !self.failing().note_failure(message, failure.began(now), now) {
+        if !self.failing().note_failure(message, failure.began(now), delay, now) {
             return;
         }
         // If the limit omits this line, the next failure of the message tries again.

@@ -80,8 +80,8 @@ impl Reporter {
             let Control { queue, log, warnings, .. } = &*self.control;
             let InFlight { message, decision, .. } = &**in_flight;
             log.settled(message, &decision.settlement, result, decision.has_summary);
-            if let Some(failure) = decision.retried_failure() {
-                log.failed(message, failure);
+            if let Some((failure, delay)) = decision.retried_failure() {
+                log.failed(message, failure, delay);
             }
             if !self.on_event.is_empty() && !emit(&self.on_event, &self.event(in_flight, result, now)) {
                 limited_error!(warnings.on_event_panics, now, target: LOG, queue = &**queue, "an `on_event` function panicked");

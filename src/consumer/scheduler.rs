@@ -8,7 +8,6 @@
 //! ```
 
 mod backlog;
-mod failing_key;
 mod gate;
 mod isolation;
 mod rate;
@@ -21,7 +20,6 @@ mod turns;
 
 use std::time::{Duration, Instant};
 
-pub(super) use failing_key::FailingKey;
 pub(super) use gate::{CallResult, Mode};
 pub(super) use isolation::Standing;
 pub(super) use rate::RateLimit;
@@ -35,6 +33,7 @@ use self::routes::RouteOutages;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
 use self::turns::Turns;
 use super::call_failure::CallFailure;
+use super::failing_key::FailingKey;
 use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
 use super::progress::StallReason;

@@ -9,9 +9,9 @@ mod failed_calls;
 use std::time::{Duration, Instant};
 
 use self::failed_calls::FailedCalls;
+use super::failing_key::FailingKey;
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
-use super::scheduler::FailingKey;
 use super::status::{PauseReason, Status};
 use crate::clock::after;
 use crate::source::Blockage;
@@ -52,7 +52,10 @@ pub(super) struct Situation<'a> {
     pub(super) blockage: Option<Blockage>,
     /// The running calls, oldest first.
     pub(super) calls: &'a [RunningCall],
+    /// A key whose retries in place hold up other messages.
     pub(super) failing_key: Option<&'a FailingKey>,
+    /// True while the broker has only messages that wait for their keys.
+    pub(super) are_keys_blocking: bool,
     pub(super) is_circuit_closed: bool,
     /// The queue of another consumer or stream, while this one waits for its suspect.
     pub(super) suspect_queue: Option<&'a str>,
@@ -113,9 +116,14 @@ impl Watchdog {
         }
         self.setbacks.take_if(|setbacks| setbacks.until <= now);
         self.has_work = has_work || self.setbacks.is_some();
-        if self.next_check.is_none() && (self.has_work || self.failures.lasting_run(&[], now).is_some()) {
+        if self.next_check.is_none() && (self.has_work || self.has_failures(now)) {
             self.next_check = Some(after(now, CHECK_INTERVAL));
         }
+    }
+
+    /// Returns true if earlier failures can be a stall, although the consumer holds no message.
+    fn has_failures(&self, now: Instant) -> bool {
+        self.failures.lasting_run(&[], now).is_some() || self.failures.held_key(&[], now).is_some()
     }
 
     /// Records whether the messages of suspected routes fill the backlog. `None` if none of them waits.
@@ -222,7 +230,8 @@ impl Watchdog {
     }
 
     fn stall_by_failing_key(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
-        let key = situation.failing_key?;
+        let held_key = self.failures.held_key(situation.calls, now).filter(|_| situation.are_keys_blocking);
+        let key = situation.failing_key.or(held_key)?;
         let since = key.streak.since.max(self.failures.acked_at());
         // A call from before the key's last failure belongs to another key.
         let has_other_work = situation.calls.iter().any(|call| {
@@ -235,10 +244,11 @@ impl Watchdog {
 
     fn stall_by_obstacle(
         &self,
-        Situation { obstacle, calls, suspect_queue, .. }: &Situation<'_>,
+        Situation { obstacle, calls, suspect_queue, are_keys_blocking, .. }: &Situation<'_>,
         now: Instant,
     ) -> Option<Stall> {
-        let reason = (*obstacle)?;
+        let reason =
+            obstacle.or((*are_keys_blocking && !calls.is_empty()).then_some(StallReason::KeysBusy))?;
         // One long call among short ones is no stall, so all workers are busy only since the newest call began.
         let call = if reason == StallReason::WorkersBusy { calls.last() } else { calls.first() };
         let since = call.map_or(self.moved_at, |call| self.due(call).max(self.moved_at));

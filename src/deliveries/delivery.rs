@@ -171,7 +171,7 @@ impl StreamDelivery {
     /// Warns if the settlement is a retry, and the message keeps failing.
     fn log_retry(&self, settlement: &Settlement) {
         if let Settlement::Nack(retry @ Nack::Retry { .. }) = settlement {
-            self.tracker.log.failed(&self.message, &CallFailure::new(retry, None));
+            self.tracker.log.failed(&self.message, &CallFailure::new(retry, None), retry.delay());
         }
     }
 

@@ -278,6 +278,7 @@ async fn a_circuit_that_stays_open_keeps_its_reason_and_names_its_error() {
         let stall = stall(&consumer).unwrap();
         assert!(stall.reason == StallReason::CircuitOpen && stall.detail.contains(ERROR), "{stall}");
     }
+    assert_eq!((workload.warnings_with("circuit_open").len(), workload.logs.count("no longer")), (1, 0));
 }
 
 #[tokio::test]
@@ -398,4 +399,53 @@ async fn a_consumer_exports_that_it_is_not_stalled_during_its_first_long_job() {
     workload.clock.advance(MINUTE).await;
     let page = recorder.handle().render();
     assert!(page.contains(r#"windlass_consumers_stalled{queue="work",reason="workers_busy"} 0"#), "{page}");
+}
+
+#[tokio::test]
+async fn the_retries_for_one_dead_tenant_are_no_stall_between_healthy_messages() {
+    let workload = Workload::like("postgres");
+    let consumer = workload.consumer(|call| if call.number % 2 == 1 { down() } else { Ok(()) });
+    let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    workload.traffic(MINUTE, 11 * MINUTE).await;
+    for _ in 0..60 {
+        workload.clock.advance(MINUTE).await;
+        assert_eq!(stall(&consumer), None);
+    }
+    assert!(
+        workload.warnings().iter().all(|line| line.contains("keeps failing")),
+        "{:#?}",
+        workload.warnings()
+    );
+}
+
+#[tokio::test]
+async fn a_key_that_blocks_a_keyed_queue_is_a_stall_once_messages_wait_behind_it() {
+    for (time, expected) in [(Duration::ZERO, ERROR), (HOUR, "set a `timeout`")] {
+        let workload = Workload::like("postgres");
+        workload.memory.broker().convert_queue("work", Some(1)).await.unwrap();
+        let consumer = workload.slow_consumer(time, |_| down()).max_concurrent(8).ordered_by_key();
+        let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+        workload.publish_with_key("account-7", 1);
+        workload.clock.advance(2 * MINUTE).await;
+        assert_eq!(stall(&consumer), None);
+        workload.publish_with_key("account-7", 5);
+        for _ in 0..20 {
+            workload.clock.advance(MINUTE).await;
+            let stall = stall(&consumer).unwrap();
+            assert!(stall.reason == StallReason::KeysBusy && stall.detail.contains(expected), "{stall}");
+            assert!(!time.is_zero() || stall.detail.contains("account-7"), "{stall}");
+        }
+        assert_eq!(workload.warnings_with("keys_busy").len(), 1, "{:#?}", workload.warnings());
+    }
+}
+
+#[tokio::test]
+async fn the_wait_in_a_backlog_does_not_make_a_second_failure_worth_a_warning() {
+    let workload = Workload::like("rabbitmq");
+    workload.publish(30);
+    let job =
+        |call: crate::workload::Call| if call.number == 0 && call.attempt < 3 { down() } else { Ok(()) };
+    let _consumer = workload.slow_consumer(secs(5), job).retry_policy(for_two_hours()).start().unwrap();
+    workload.clock.advance(5 * MINUTE).await;
+    assert_eq!((workload.queue.acked(), workload.warnings()), (30, vec![]));
 }

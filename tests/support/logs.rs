@@ -32,6 +32,7 @@ impl Logs {
     }
 
     /// Returns the fields of each warning that a message was dead-lettered.
+    #[allow(dead_code)] // the unit tests include this file, too
     pub fn dead_letters(&self) -> Vec<String> {
         let start = "WARN message=a message was dead-lettered ";
         self.text().lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()

@@ -11,6 +11,8 @@ use crate::warnings::Alarm;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Trouble {
     HoldingBack(StallReason),
+    /// A circuit breaker is not closed. That includes its trials, during which the consumer does not hold back.
+    Circuit,
     /// The consumer waits for the suspect of another queue.
     OtherQueue,
     /// A suspected outage cannot postpone some failed messages.

@@ -12,7 +12,7 @@ use crate::message::{Message, RecentMessages};
 /// earlier attempts have failed in other processes.
 const ATTEMPTS: u32 = 5;
 
-/// The time of failures that is worth a warning in any attempt, and the shortest one between two warnings.
+/// The time of failures that is worth a warning in an earlier attempt, and the shortest one between two warnings.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The messages that have failed in this process, and may fail again.
@@ -24,6 +24,9 @@ pub(super) struct FailingMessages {
 #[derive(Clone, Copy, Default)]
 struct History {
     failing_since: Option<Instant>,
+    failures: u32,
+    /// The time of the retries' delays and of the calls that have timed out. A wait in a backlog is no sign of trouble.
+    lost: Duration,
     /// `None` before the first warning.
     next_warning: Option<Instant>,
 }
@@ -33,19 +36,31 @@ impl FailingMessages {
         Self { recent: RecentMessages::default(), has_exact_attempts }
     }
 
-    /// Records a failure that began at `since`. Returns true if a warning is due.
-    pub(super) fn note_failure(&mut self, message: &Message, since: Instant, now: Instant) -> bool {
-        let mut has_failed_here = false;
+    /// Records a failure that began at `since`, after which the message returns in `delay`. Returns true if a warning is due.
+    pub(super) fn note_failure(
+        &mut self,
+        message: &Message,
+        since: Instant,
+        delay: Duration,
+        now: Instant,
+    ) -> bool {
+        let mut lost = now.saturating_duration_since(since);
         let history = self.recent.update(&message.as_retried(), |history| {
-            has_failed_here = history.failing_since.is_some();
             history.failing_since.get_or_insert(since);
+            history.failures = history.failures.saturating_add(1);
+            lost = lost.saturating_add(history.lost);
+            history.lost = lost.saturating_add(delay);
         });
         if let Some(due) = history.next_warning {
             return due <= now;
         }
         // If each delivery counts, postponements can explain any high attempt.
-        let is_late_attempt = message.attempt() > ATTEMPTS && (self.has_exact_attempts || has_failed_here);
-        message.attempt() == ATTEMPTS || is_late_attempt || history.age(now) >= PATIENCE
+        let is_late_attempt =
+            message.attempt() > ATTEMPTS && (self.has_exact_attempts || history.failures > 1);
+        let has_failed_often =
+            message.attempt() == ATTEMPTS || is_late_attempt || history.failures >= ATTEMPTS;
+        // Other replicas may have had some of the attempts.
+        has_failed_often || history.age(now) >= PATIENCE && lost >= PATIENCE / 2
     }
 
     pub(super) fn note_warning(&mut self, message: &Message, now: Instant) {

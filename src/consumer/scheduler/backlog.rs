@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use super::failing_key::FailingKey;
 use crate::consumer::call_failure::CallFailure;
+use crate::consumer::failing_key::FailingKey;
 use crate::consumer::in_flight::{InFlight, Place, Turn};
 use crate::consumer::streak::Streak;
 use crate::source::crashes::Suspicion;
@@ -240,7 +240,12 @@ impl Backlog {
         let mut streak =
             line.failing.as_ref().map_or(Streak::new(failure.began(now)), |earlier| earlier.streak);
         streak.extend(in_flight.decision.began, now);
-        line.failing = Some(Box::new(FailingKey::new(in_flight, &failure.cause, streak)));
+        line.failing = Some(Box::new(FailingKey::new(
+            in_flight.key_text.as_deref(),
+            &in_flight.message,
+            &failure.cause,
+            streak,
+        )));
     }
 
     /// Returns the failing key for which most messages wait, and their number.

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use crate::clock::after;
 use crate::consumer::call_failure::CallFailure;
+use crate::consumer::failing_key::FailingKey;
 use crate::consumer::in_flight::InFlight;
 use crate::consumer::running::RunningCall;
 use crate::consumer::streak::Streak;
@@ -25,6 +26,9 @@ const WASTED: Duration = Duration::from_secs(30);
 /// this one then sees no success.
 const SPAN: Duration = Duration::from_secs(15);
 
+/// The time in which a retry that is due must start here. Otherwise, another replica has it.
+const RETRY_WAIT: Duration = Duration::from_secs(10);
+
 /// The time for which failures count as going on, after the last retry was due.
 const MEMORY: Duration = Duration::from_secs(90);
 
@@ -32,6 +36,7 @@ const MEMORY: Duration = Duration::from_secs(90);
 pub(in crate::consumer) struct FailedCalls {
     /// The time of the last ack, or else of the start.
     acked_at: Instant,
+    has_acked: bool,
     run: Option<Run>,
     /// The last error of each route. A consumer without a router has one route.
     errors: FxHashMap<usize, Cause>,
@@ -46,7 +51,9 @@ pub(super) struct Run {
     pub(super) due: Instant,
     calls: u32,
     wasted: Duration,
-    /// The fingerprints of the first [`MESSAGES`] different messages.
+    /// The key of the last failure, if the broker holds back its later messages.
+    key: Option<FailingKey>,
+    /// The fingerprints of the first [`MESSAGES`] different messages that count.
     messages: SmallVec<[u64; MESSAGES]>,
 }
 
@@ -57,6 +64,7 @@ impl Run {
             due: since,
             calls: 0,
             wasted: Duration::ZERO,
+            key: None,
             messages: SmallVec::new(),
         }
     }
@@ -84,12 +92,13 @@ impl Run {
 
 impl FailedCalls {
     pub(super) fn new(now: Instant) -> Self {
-        Self { acked_at: now, run: None, errors: FxHashMap::default(), last: None }
+        Self { acked_at: now, has_acked: false, run: None, errors: FxHashMap::default(), last: None }
     }
 
     #[inline]
     pub(in crate::consumer) fn note_ack(&mut self, now: Instant) {
         self.acked_at = now;
+        self.has_acked = true;
         self.run = None;
     }
 
@@ -111,7 +120,24 @@ impl FailedCalls {
         run.due = run.due.max(after(now, delay));
         run.calls = run.calls.saturating_add(1);
         run.wasted = run.wasted.saturating_add(run.streak.last_took);
-        run.add(message);
+        // The retries of old bad messages say nothing about new ones. They can be most of the calls, as for a dead webhook.
+        if message.attempt() == 1 || !self.has_acked {
+            run.add(message);
+        }
+    }
+
+    /// Records that the broker keeps the key of the last failed message waiting for its retry.
+    pub(in crate::consumer) fn note_held_key(&mut self, key: &str, message: &Message, error: &Cause) {
+        if let Some(run) = &mut self.run {
+            run.key = Some(FailingKey::new(Some(key), message, error, run.streak));
+        }
+    }
+
+    /// Returns a key that the broker holds for a retry, or whose retry may be among the `calls`.
+    #[inline]
+    pub(super) fn held_key(&self, calls: &[RunningCall], now: Instant) -> Option<&FailingKey> {
+        let run = self.run.as_ref()?;
+        run.key.as_ref().filter(|_| calls.first().map_or(now, |call| call.since) < after(run.due, RETRY_WAIT))
     }
 
     pub(super) fn acked_at(&self) -> Instant {

@@ -209,7 +209,7 @@ async fn a_consumer_warns_at_its_start_if_the_queue_would_end_its_retries() {
     let target = Plain::new("short-policy-target").await;
     queue.set_policy(&target, 17).await;
     queue.set("MessageRetentionPeriod", "86400").await;
-    let broker = broker().await;
+    let broker = broker(shared_server().await);
     for (retry_for, expected) in [(HOUR, [0, 0]), (2 * HOUR, [1, 0]), (24 * HOUR, [1, 1])] {
         let logs = Logs::default();
         let _guard = log_to(logs.clone());

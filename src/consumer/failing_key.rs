@@ -2,25 +2,25 @@
 
 use std::fmt;
 
-use crate::consumer::in_flight::InFlight;
-use crate::consumer::streak::Streak;
+use super::streak::Streak;
+use crate::message::Message;
 use crate::source::Cause;
 
 /// The number of characters of a key that the log shows.
 const LONGEST_TEXT: usize = 100;
 
-/// A key whose first message is retried in place.
-pub(in crate::consumer) struct FailingKey {
-    pub(in crate::consumer) streak: Streak,
+/// An ordered key whose first message waits for a retry.
+pub(super) struct FailingKey {
+    pub(super) streak: Streak,
     text: Option<String>,
     id: String,
     error: Cause,
 }
 
 impl FailingKey {
-    pub(super) fn new(in_flight: &InFlight, error: &Cause, streak: Streak) -> Self {
-        let text = in_flight.key_text.as_ref().map(|text| text.chars().take(LONGEST_TEXT).collect());
-        Self { streak, text, id: in_flight.message.id().to_owned(), error: error.clone() }
+    pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
+        let text = text.map(|text| text.chars().take(LONGEST_TEXT).collect());
+        Self { streak, text, id: message.id().to_owned(), error: error.clone() }
     }
 }
 
