@@ -285,6 +285,7 @@ fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
                 state.watchdog.failures.note_held_key(&key, &in_flight.message, &failure.cause);
             }
         }
+        state.watchdog.failures.note_failed_message(&in_flight.message);
         if control.rules.stays_in_place(in_flight) {
             state.scheduler.note_failing_key(in_flight, failure, now);
         }

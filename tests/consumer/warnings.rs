@@ -10,7 +10,9 @@ use windlass::consumer::{Progress, RetryPolicy, StallReason, Status, ThrottleRea
 use windlass::handler::CircuitBreaker;
 use windlass::memory::{MemoryBroker, Operation};
 use windlass::source::Nack;
-use windlass::{Context, Error, ErrorKind, HandlerError, Message, QueueConsumer, Router};
+use windlass::{
+    BatchConsumer, BatchContext, Context, Error, ErrorKind, HandlerError, Message, QueueConsumer, Router,
+};
 
 use crate::bench::secs;
 use crate::workload::{ERROR, HOUR, MINUTE, Workload, down, endless, for_two_hours, stall};
@@ -448,4 +450,20 @@ async fn the_wait_in_a_backlog_does_not_make_a_second_failure_worth_a_warning() 
     let _consumer = workload.slow_consumer(secs(5), job).retry_policy(for_two_hours()).start().unwrap();
     workload.clock.advance(5 * MINUTE).await;
     assert_eq!((workload.queue.acked(), workload.warnings()), (30, vec![]));
+}
+
+#[tokio::test]
+async fn one_batch_is_a_stall_if_all_its_messages_keep_failing_and_not_for_one_bad_row() {
+    for (bad_rows, is_stalled) in [(1, false), (20, true)] {
+        let workload = Workload::like("postgres");
+        let insert = async |rows: Vec<Bytes>, _: BatchContext| {
+            if rows.contains(&"bad".into()) { down() } else { Ok(()) }
+        };
+        let consumer = BatchConsumer::with_codec(workload.queue.source(), Raw, insert);
+        let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+        workload.traffic(secs(1), secs(1)).await;
+        (0..20).for_each(|row| workload.queue.publish(if row < bad_rows { "bad" } else { "good" }));
+        workload.clock.advance(MINUTE).await;
+        assert_eq!(stall(&consumer).is_some(), is_stalled);
+    }
 }

@@ -102,11 +102,10 @@ impl FailedCalls {
         self.run = None;
     }
 
-    /// Records a call, whose message returns after `delay`. For a batch, pass its first failed message, because one bad
-    /// message can fail it all.
+    /// Records a call, whose message returns after `delay`. A batch is one call.
     pub(in crate::consumer) fn note_failure(
         &mut self,
-        InFlight { message, place, decision, .. }: &InFlight,
+        InFlight { place, decision, .. }: &InFlight,
         failure: &CallFailure,
         delay: Duration,
         now: Instant,
@@ -120,8 +119,12 @@ impl FailedCalls {
         run.due = run.due.max(after(now, delay));
         run.calls = run.calls.saturating_add(1);
         run.wasted = run.wasted.saturating_add(run.streak.last_took);
+    }
+
+    /// Records a message of the call that has just failed.
+    pub(in crate::consumer) fn note_failed_message(&mut self, message: &Message) {
         // The retries of old bad messages say nothing about new ones. They can be most of the calls, as for a dead webhook.
-        if message.attempt() == 1 || !self.has_acked {
+        if let Some(run) = self.run.as_mut().filter(|_| message.attempt() == 1 || !self.has_acked) {
             run.add(message);
         }
     }
