@@ -24,15 +24,19 @@ pub const SPREAD: [usize; 3] = [3, 11, 19];
 const HEALTHY: usize = 20;
 const MAX_CRASHES: usize = 200;
 
-/// Sends each warning of a child to its test.
+/// Sends each warning of a child to its test, and each line about a suspect. On SQS and NATS, that one is INFO.
 struct SendWarnings;
 
 impl<S: Subscriber> Layer<S> for SendWarnings {
     fn on_event(&self, event: &Event<'_>, context: layer::Context<'_, S>) {
-        if *event.metadata().level() == Level::WARN {
+        let level = *event.metadata().level();
+        if level == Level::WARN || level == Level::INFO {
             let logs = Logs::default();
             logs.on_event(event, context);
-            logs.text().lines().for_each(child::send);
+            let text = logs.text();
+            text.lines()
+                .filter(|line| level == Level::WARN || line.contains("WINDLASS_POISON_IDS"))
+                .for_each(child::send);
         }
     }
 }
@@ -87,7 +91,7 @@ pub async fn publish(broker: &Broker, queue: &str, killers: &[usize]) -> Vec<Str
     ids
 }
 
-/// Checks that all healthy messages are handled within 25 crashes, and that the last warning before a crash names
+/// Checks that all healthy messages are handled within 25 crashes, and that the last line before a crash names
 /// `killer-00`. For a queue that does not dead-letter it.
 pub async fn check_isolated(url: &str, queue: &str, key: Option<&str>) {
     let mut handled = BTreeSet::new();
@@ -148,7 +152,7 @@ pub async fn check_published(
         let deadline = SystemClock.now() + LIMIT;
         loop {
             match within(&SystemClock, Duration::from_millis(200), child.receive()).await {
-                Some(Some(line)) if line.starts_with("WARN") => {}
+                Some(Some(line)) if line.starts_with("WARN") || line.starts_with("INFO") => {}
                 Some(Some(id)) => _ = handled.insert(id),
                 Some(None) => break,
                 None if is_done(handled.len()).await || SystemClock.now() > deadline => break,

@@ -171,6 +171,7 @@ async fn record(name: &str) -> Recording {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn only_broken_services_raise_a_critical_alert() {
     // The other imitations have the counters of the first, or lack them like the second.
     for name in ["postgres", "sqs"] {
