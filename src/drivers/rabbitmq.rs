@@ -6,7 +6,6 @@
 mod acks;
 mod backend;
 mod browse;
-mod ceiling;
 mod changes;
 mod channel;
 mod checks;
@@ -33,6 +32,7 @@ mod outgoing;
 mod outlets;
 mod peer;
 mod pool;
+mod prefetch;
 mod probes;
 mod profile;
 mod publisher;

@@ -3,7 +3,7 @@
 //! The adapter of a backend refuses a request that they rule out. The memory broker uses the same values to imitate a
 //! broker, so they depend on no feature.
 
-mod amqp;
+pub(crate) mod amqp;
 mod bullmq;
 mod headers;
 mod kafka;

@@ -113,6 +113,11 @@ impl Acks {
         self.in_use.len()
     }
 
+    /// Returns the number of unsettled deliveries up to `tag` that are not in use.
+    pub(super) fn waiting_up_to(&self, tag: u64) -> usize {
+        self.unsettled.range(..=tag).filter(|(tag, _)| !self.in_use.contains(tag)).count()
+    }
+
     pub(super) fn hold(&mut self, tag: u64) {
         self.held.insert(tag);
     }

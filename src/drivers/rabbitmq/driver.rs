@@ -5,33 +5,32 @@ mod copies;
 mod crashes;
 mod dead_letters;
 mod exclusive;
-mod fixed;
 mod look;
 mod prefetch;
 mod release;
 mod settle;
+mod state;
 mod vigil;
 
 use std::borrow::Cow;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use lapin::options::BasicQosOptions;
-use tokio_util::task::AbortOnDropHandle;
 
 use self::copies::Copies;
 use self::crashes::CrashCounter;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
 use self::look::Setup;
-use super::ceiling::Ceiling;
+use self::state::State;
 use super::client::Client;
 use super::failing::FailingMarker;
+use super::prefetch::{Planner, Situation};
 use super::profile::{Profile, Tenure};
-use super::recovery::Registration;
-use super::subscription::{Subscription, Token};
+use super::subscription::{Slot, Subscription, Token};
 use super::topic::Topic;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
@@ -59,36 +58,17 @@ pub(super) enum Access {
 pub(super) struct RabbitDriver {
     client: Arc<Client>,
     queue: String,
-    /// The number of names that a subscription has given up.
-    renamed: AtomicU64,
-    /// The number of consumers that this source has ever started.
-    started_consumers: AtomicU32,
     access: Access,
-    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
-    registrations: Mutex<Vec<Registration>>,
     options: SourceOptions,
-    setup: Mutex<Arc<Setup>>,
-    /// True if the queue may have been replaced by the time that the next channel opens.
-    is_outdated: AtomicBool,
-    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
-    may_lack_bindings: AtomicBool,
-    /// True if the last inspection has found the arguments of the queue.
-    sees_arguments: AtomicBool,
-    ceiling: Ceiling,
     copies: Copies,
     failing: FailingMarker,
     crashes: CrashCounter,
-    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
-    /// the queue for the lost connection.
-    is_claiming: AtomicBool,
-    subscription: Arc<Mutex<Option<Subscription>>>,
-    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
-    vigil: Mutex<Option<AbortOnDropHandle<()>>>,
+    state: Mutex<State>,
+    slot: Arc<Mutex<Slot>>,
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
     changing: Arc<tokio::sync::Mutex<()>>,
     order_warning: Once,
     key_warning: Once,
-    closed: AtomicBool,
 }
 
 impl RabbitDriver {
@@ -99,7 +79,7 @@ impl RabbitDriver {
         options: SourceOptions,
         profile: Profile,
     ) -> Result<Self> {
-        let is_claiming = AtomicBool::new(matches!(access, Access::Claimed));
+        let is_claiming = matches!(access, Access::Claimed);
         let name = match &access {
             Access::Subscribed(topic) => &subscriber_stem(&topic.name),
             Access::Declared(spec) => &spec.stem,
@@ -111,54 +91,50 @@ impl RabbitDriver {
         }
         Ok(Self {
             client,
-            registrations: Mutex::new(registrations),
-            is_outdated: AtomicBool::new(false),
-            may_lack_bindings: AtomicBool::new(false),
-            sees_arguments: AtomicBool::new(profile.declaration.is_some()),
-            setup: Mutex::new(Setup::new(name, &options, profile)),
+            state: Mutex::new(State::new(Setup::new(name, &options, profile), registrations, is_claiming)),
             options,
-            ceiling: Ceiling::default(),
             copies: Copies::default(),
             failing: FailingMarker::default(),
             crashes: CrashCounter::default(),
             queue,
-            renamed: AtomicU64::new(0),
-            started_consumers: AtomicU32::new(0),
             access,
-            is_claiming,
-            subscription: Arc::default(),
-            vigil: Mutex::default(),
+            slot: Arc::new(Mutex::new(Slot::Empty(None))),
             changing: Arc::default(),
             order_warning: Once::new(),
             key_warning: Once::new(),
-            closed: AtomicBool::new(false),
         })
     }
 
     fn setup(&self) -> Arc<Setup> {
-        Arc::clone(&self.setup.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.state().setup)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the current name of the queue.
     fn queue(&self) -> Cow<'_, str> {
-        match self.renamed.load(Ordering::Relaxed) {
+        match self.state().renamed {
             0 => Cow::Borrowed(&self.queue),
             number => Cow::Owned(format!("{}.{number}", self.queue)),
         }
     }
 
-    /// Returns the subscription, or `None` if its channel is closed.
-    fn lock(&self) -> MutexGuard<'_, Option<Subscription>> {
-        let mut subscription = self.subscription.lock().unwrap_or_else(PoisonError::into_inner);
-        subscription.take_if(|open| !open.channel.status().connected());
-        subscription
+    /// Returns the slot, which is empty if its channel is closed.
+    fn lock(&self) -> MutexGuard<'_, Slot> {
+        let mut slot = self.slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if slot.open().is_some_and(|open| !open.channel.status().connected()) {
+            slot.close();
+        }
+        slot
     }
 
     /// Runs `work` on the channel of a delivery. Returns `Stale` if the delivery is settled, or its channel is closed, or
     /// the broker has ended the consumer.
     fn with<T>(&self, token: &Token, work: impl FnOnce(&mut Subscription) -> T) -> Result<T> {
-        let mut subscription = self.lock();
-        if let Some(open) = &mut *subscription
+        let mut slot = self.lock();
+        if let Some(open) = slot.open()
             && open.has(token)
             && !open.has_ended()
         {
@@ -169,34 +145,40 @@ impl RabbitDriver {
 
     /// Runs `work` on the subscription. Returns `Disconnected` if its channel is closed.
     fn on_open<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Result<T> {
-        self.lock().as_mut().map(work).ok_or_else(|| Error::new(ErrorKind::Disconnected, "receive"))
+        self.lock().open().map(work).ok_or_else(|| Error::new(ErrorKind::Disconnected, "receive"))
+    }
+
+    /// Asks the planner. Returns `Disconnected` if the channel is closed.
+    fn plan<T>(&self, ask: impl FnOnce(&mut Planner, Situation<'_>) -> T) -> Result<T> {
+        let setup = self.setup();
+        self.on_open(|open| open.plan(&setup.profile, ask))
     }
 
     fn take_pushed(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        let mut subscription = self.lock();
-        let Some(open) = &mut *subscription else {
+        let mut slot = self.lock();
+        let Some(open) = slot.open() else {
             return Err(Error::new(ErrorKind::Disconnected, "receive"));
         };
         if let Some(error) = open.collect().cloned() {
             // Closes the channel. The broker may have requeued its deliveries already.
-            *subscription = None;
-            self.may_lack_bindings.store(true, Ordering::Relaxed);
+            slot.close();
+            self.state().may_lack_bindings = true;
             return Err(error.with_context("queue", &self.queue));
         }
-        if open.reading.tenure == Tenure::AnchoredOrFixed {
+        if open.planner.tenure() == Tenure::AnchoredOrFixed {
             return Ok(Vec::new()); // the next call of `adapt` needs the first message
         }
         if open.is_silent && open.pushed.is_empty() {
             return Err(unanswered("receive", &self.queue));
         }
-        open.fetched_at = SystemClock.now();
+        open.planner.note_fetch(SystemClock.now());
         Ok(open.pushed.fetch(max, bytes))
     }
 
     /// Waits until `is_done`, or until the subscription has ended.
     async fn wait_until(&self, is_done: impl Fn(&Subscription) -> bool) {
         poll_fn(|context| {
-            self.lock().as_mut().map_or(Poll::Ready(()), |open| open.poll_until(context, &is_done))
+            self.lock().open().map_or(Poll::Ready(()), |open| open.poll_until(context, &is_done))
         })
         .await;
     }
@@ -257,8 +239,8 @@ impl BuiltinDriver for RabbitDriver {
     }
 
     fn has_single_consumer(&self) -> bool {
-        let tenure = self.lock().as_ref().map(|open| open.reading.tenure);
-        !matches!(tenure, Some(Tenure::Free | Tenure::Anchored)) && self.setup().profile.may_be_single()
+        let can_requeue = self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
+        !can_requeue && self.setup().profile.may_be_single()
     }
 
     fn is_lost(&self, token: &Token) -> bool {
@@ -269,29 +251,29 @@ impl BuiltinDriver for RabbitDriver {
         self.with(token, |open| open.acks.set_in_use(token.tag, in_use)).is_ok()
     }
 
-    async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {
+    async fn prefetch(&self, demand: Credit) -> Result<()> {
         let _guard = self.changing.lock().await;
         // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
-        if self.lock().take_if(Subscription::has_ended).is_some() {
-            self.may_lack_bindings.store(true, Ordering::Relaxed);
+        if self.lock().open().is_some_and(Subscription::has_ended) {
+            self.leave_replaced_queue();
         }
-        let changed = self.adapt(count, limits).await;
-        if self.closed.load(Ordering::Relaxed) {
+        let changed = self.adapt(demand).await;
+        if self.state().is_closed {
             return self.end().await; // the engine did not wait for this call
         }
         if changed.is_err() {
             // Closes the channel, so that the broker requeues the messages that it has pushed.
-            *self.lock() = None;
+            self.lock().close();
         }
         changed
     }
 
     async fn flush(&self) -> Result<()> {
         let _guard = self.changing.lock().await;
-        if self.lock().as_ref().is_some_and(|open| !open.is_consuming()) {
+        if self.lock().open().is_some_and(|open| !open.planner.is_consuming()) {
             self.requeue_pushed(0).await?;
         }
-        let channel = self.lock().as_mut().map(|open| {
+        let channel = self.lock().open().map(|open| {
             open.send_acks();
             open.channel.clone()
         });
@@ -301,8 +283,8 @@ impl BuiltinDriver for RabbitDriver {
     }
 
     async fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Relaxed);
-        self.registrations.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.state().is_closed = true;
+        self.state().registrations.clear();
         if !matches!(self.access, Access::Shared) {
             self.client.recovery.release(&self.queue);
         }

@@ -45,6 +45,13 @@ pub(super) enum Tenure {
     AnchoredOrFixed,
 }
 
+impl Tenure {
+    /// Returns true if a requeue is known to break no promise of the queue.
+    pub(super) fn can_requeue(self) -> bool {
+        matches!(self, Self::Free | Self::Anchored)
+    }
+}
+
 impl Profile {
     /// Returns the profile of a queue that a source creates for itself.
     pub(super) fn exclusive(declaration: Declaration) -> Self {
@@ -100,10 +107,16 @@ impl Profile {
             _ if !self.may_be_single() => true,
             // In earlier releases, the change can crash the queue.
             Kind::Classic => version >= [3, 11, 5] || ([3, 10, 13]..[3, 11, 0]).contains(&version),
-            // Earlier releases ignore the priority.
-            Kind::Quorum => version >= [4, 0, 0],
+            // Earlier releases ignore the priority. In later ones, a connection that is lost during the change stops the
+            // queue until its node restarts.
+            Kind::Quorum => ([4, 0, 0]..[4, 3, 0]).contains(&version),
             Kind::Unknown => false,
         }
+    }
+
+    /// Returns true if the queue may have a single active consumer, and lets that choose its `x-consumer-timeout`.
+    pub(super) fn has_single_consumer_timeouts(&self) -> bool {
+        self.kind == Kind::Quorum && self.may_be_single() && self.version >= Some([4, 3, 0])
     }
 
     /// Returns the priority with which a successor passes the consumers that wait.

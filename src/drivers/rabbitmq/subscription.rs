@@ -15,13 +15,13 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
-use super::acks::{Acks, Burst, Turnover};
-use super::ceiling::{Ceiling, Timeout};
+use super::acks::{Acks, Burst};
 use super::channel::Channel;
 use super::errors::classify;
 use super::last_deliveries::LastDeliveries;
 use super::message::{broker_count, received};
-use super::profile::{Tenure, is_requeued_as_copy};
+use super::prefetch::{Planner, Situation, Timeout};
+use super::profile::{Profile, Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq_rules::ReadFrom;
 use crate::drivers::rabbitmq_rules::pushed::Pushed;
@@ -56,7 +56,6 @@ pub(super) struct Token {
 /// The treatment of the deliveries of a queue.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
-    pub(super) tenure: Tenure,
     /// See [`is_requeued_as_copy`].
     pub(super) safe_requeues: u32,
     /// See [`dead_letter_limit`](super::profile::Profile::dead_letter_limit).
@@ -74,6 +73,51 @@ struct Deliveries {
     has_delivered: bool,
 }
 
+/// The place for the subscription of a source.
+pub(super) enum Slot {
+    /// Has the last timeout, from which the next channel learns.
+    Empty(Option<Timeout>),
+    Open(Box<Subscription>),
+}
+
+impl Slot {
+    pub(super) fn open(&mut self) -> Option<&mut Subscription> {
+        match self {
+            Self::Empty(_) => None,
+            Self::Open(open) => Some(open),
+        }
+    }
+
+    /// Empties the slot. Dropping the result closes the channel, so the broker requeues its messages.
+    pub(super) fn take(&mut self) -> Option<Box<Subscription>> {
+        let timeout = self.last_timeout();
+        match std::mem::replace(self, Self::Empty(timeout)) {
+            Self::Empty(_) => None,
+            Self::Open(open) => Some(open),
+        }
+    }
+
+    /// Closes the channel, and returns the planner for the next one.
+    pub(super) fn next_planner(&mut self, tenure: Tenure) -> Planner {
+        self.close();
+        Planner::new(tenure, self.last_timeout(), SystemClock.now())
+    }
+
+    pub(super) fn close(&mut self) {
+        drop(self.take());
+    }
+
+    fn last_timeout(&mut self) -> Option<Timeout> {
+        match self {
+            Self::Empty(timeout) => *timeout,
+            Self::Open(open) => {
+                let has_timed_out = open.has_timed_out();
+                open.planner.last_timeout(has_timed_out, &open.acks)
+            }
+        }
+    }
+}
+
 pub(super) struct Subscription {
     /// Distinguishes channels, because tags start again on each.
     generation: u64,
@@ -84,43 +128,26 @@ pub(super) struct Subscription {
     pub(super) last_deliveries: LastDeliveries,
     /// The unsettled deliveries of the last message that arrived.
     last_failures: Option<u32>,
-    /// The time of the last fetch.
-    pub(super) fetched_at: Instant,
+    pub(super) planner: Planner,
     /// True while the queue does not answer its probes.
     pub(super) is_silent: bool,
     queue: String,
     pub(super) reading: Reading,
     pub(super) burst: Burst,
-    pub(super) turnover: Turnover,
     /// Oldest first. There are several only while one replaces another.
     consumers: Vec<Deliveries>,
     /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
     ended: Option<Error>,
-    /// The number of unsettled messages that the broker may push to the consumer. 0 for none, and for an anchor.
-    limit: usize,
-    /// The last tag of earlier consumers. Their messages do not count towards `limit`.
-    before: u64,
     /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
     pub(super) is_starting: bool,
-    /// True if the source keeps the order of its messages.
-    pub(super) is_ordered: bool,
-    /// The shortest time in which a consumer has started. Like a round of requeues, that takes two requests and a commit.
-    pub(super) round_time: Option<Duration>,
-    /// False if the last message was a first delivery. The queue delivers returned messages before those.
-    pub(super) may_have_returns: bool,
     /// The number of requeued messages that have not arrived again, and that no other source had returned before.
     pub(super) own_returns: usize,
     /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one is left.
     pub(super) has_own_returns_back: bool,
-    /// True after a fixed consumer has tried to get all returned messages.
-    pub(super) has_sought_returns: bool,
-    /// The time from which the prefetch of a fixed consumer may grow. `None` while it is high enough.
-    pub(super) grows_at: Option<Instant>,
     /// The number of messages that have arrived and of consumers that have started.
     events: u64,
     /// True if the broker has ended a consumer without a reason.
     is_cancelled: bool,
-    ceiling: Ceiling,
     signals: Arc<Signals>,
     _tending: AbortOnDropHandle<()>,
 }
@@ -147,8 +174,8 @@ impl Subscription {
         channel: Channel,
         queue: String,
         reading: Reading,
-        ceiling: Ceiling,
-        place: &Arc<Mutex<Option<Self>>>,
+        planner: Planner,
+        place: &Arc<Mutex<Slot>>,
     ) -> Self {
         static GENERATIONS: AtomicU64 = AtomicU64::new(1);
         let signals = Arc::<Signals>::default();
@@ -161,37 +188,26 @@ impl Subscription {
             pushed: Pushed::new(),
             last_deliveries: LastDeliveries::default(),
             last_failures: None,
-            fetched_at: SystemClock.now(),
+            planner,
             is_silent: false,
             reading,
             burst: Burst::default(),
-            turnover: Turnover::default(),
             consumers: Vec::new(),
             ended: None,
-            limit: 0,
-            before: 0,
             is_starting: false,
-            is_ordered: false,
-            round_time: None,
-            may_have_returns: true,
             own_returns: 0,
             has_own_returns_back: false,
-            has_sought_returns: false,
-            grows_at: None,
             events: 0,
             is_cancelled: false,
-            ceiling,
             signals,
             _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
         }
     }
 
-    /// Adds a consumer. The `limit` of one with the lowest priority never applies, so it leaves the count as it is.
-    pub(super) fn add(&mut self, consumer: Consumer, priority: i32) {
+    /// Adds a consumer, whose start `took` this long.
+    pub(super) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
         self.send_acks();
-        if priority > i32::MIN {
-            self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
-        }
+        self.planner.note_consumer(priority, took, &self.acks);
         self.events += 1;
         self.consumers.push(Deliveries {
             consumer,
@@ -203,8 +219,17 @@ impl Subscription {
         self.signals.wake_by_ref();
     }
 
-    pub(super) fn set_limit(&mut self, limit: usize) {
-        self.limit = limit;
+    /// Passes the current situation to the planner.
+    pub(super) fn plan<T>(&mut self, profile: &Profile, ask: impl FnOnce(&mut Planner, Situation<'_>) -> T) -> T {
+        let situation = Situation {
+            profile,
+            acks: &self.acks,
+            has_pushed: !self.pushed.is_empty(),
+            has_overflow: self.pushed.has_overflow(),
+            failures: self.failures(),
+            now: SystemClock.now(),
+        };
+        ask(&mut self.planner, situation)
     }
 
     /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
@@ -222,13 +247,9 @@ impl Subscription {
         self.consumers.len()
     }
 
-    pub(super) fn is_consuming(&self) -> bool {
-        self.limit > 0
-    }
-
     /// Returns true if the only purpose of the consumer is to stay subscribed.
     pub(super) fn is_anchored(&self) -> bool {
-        !self.is_consuming() && self.consumers.len() == 1
+        !self.planner.is_consuming() && self.consumers.len() == 1
     }
 
     pub(super) fn oldest_tag(&self) -> Option<ShortString> {
@@ -239,32 +260,15 @@ impl Subscription {
         self.consumers.last().is_some_and(|newest| newest.has_delivered)
     }
 
-    pub(super) fn has_received(&mut self) -> bool {
-        !self.has_ended() && self.last_failures.is_some()
-    }
-
     /// Returns a number that changes when a message arrives or the consumer changes. `None` if there is no consumer.
     pub(super) fn progress(&mut self) -> Option<(u64, u64)> {
-        (!self.has_ended() && self.is_consuming() && !self.consumers.is_empty())
+        (!self.has_ended() && self.planner.is_consuming() && !self.consumers.is_empty())
             .then_some((self.generation, self.events))
-    }
-
-    /// Returns true if at least a quarter of the prefetch is in use.
-    pub(super) fn is_busy(&self) -> bool {
-        self.credit() * 4 <= self.limit * 3
-    }
-
-    /// Returns the highest possible number of unsettled messages.
-    pub(super) fn total_limit(&self) -> usize {
-        match self.is_consuming() {
-            true => self.limit + self.acks.unsettled.range(..=self.before).count(),
-            false => self.acks.unsettled.len(),
-        }
     }
 
     /// Returns the number of further messages that the broker may push.
     pub(super) fn credit(&self) -> usize {
-        if self.is_consuming() { self.limit.saturating_sub(self.acks.open_after(self.before)) } else { 0 }
+        self.planner.credit(&self.acks)
     }
 
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
@@ -316,12 +320,10 @@ impl Subscription {
     }
 
     pub(super) fn accept(&mut self, delivery: Delivery, consumer: u64) {
-        let Reading { tenure, safe_requeues, has_dead_letters, .. } = self.reading;
+        let Reading { safe_requeues, has_dead_letters, .. } = self.reading;
+        let tenure = self.planner.tenure();
         self.events += 1;
-        if !delivery.redelivered {
-            self.ceiling.set(None);
-        }
-        self.may_have_returns = delivery.redelivered;
+        self.planner.note_delivery(delivery.delivery_tag, delivery.redelivered);
         let is_redelivered = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let is_last = self.reading.dead_letter_limit.is_some_and(|limit| broker_count(&delivery) >= limit);
@@ -350,6 +352,12 @@ impl Subscription {
         );
     }
 
+    /// Returns true if the broker has ended the consumer because of `consumer_timeout`.
+    fn has_timed_out(&mut self) -> bool {
+        let Some(error) = self.collect() else { return false };
+        Chain(error).to_string().contains(" timed out") || self.is_cancelled && self.reading.cancels_late_consumers
+    }
+
     pub(super) fn has_ended(&mut self) -> bool {
         self.collect().is_some()
     }
@@ -366,7 +374,7 @@ impl Subscription {
 
     /// Sends the acks that wait, after [`ACK_DELAY`] or earlier.
     pub(super) fn send_acks_soon(&mut self) {
-        let are_many = |open: &Self| open.acks.unsent() * 4 >= open.limit;
+        let are_many = |open: &Self| open.acks.unsent() * 4 >= open.planner.limit();
         if are_many(self) {
             self.send_acks_before_gap();
         }
@@ -461,12 +469,6 @@ impl Drop for Subscription {
         let messages = self.acks.unsettled.len();
         if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
             let error = Chain(&error);
-            if self.is_cancelled && self.reading.cancels_late_consumers
-                || error.to_string().contains(" timed out")
-            {
-                let in_use = self.acks.in_use();
-                self.ceiling.set(self.acks.acks_since_oldest().map(|acks| Timeout { acks, in_use }));
-            }
             tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");
         }
         self.resume_acks();
@@ -478,14 +480,14 @@ impl Drop for Subscription {
 }
 
 /// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
-async fn tend(subscription: Weak<Mutex<Option<Subscription>>>, signals: Arc<Signals>) {
+async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
     let mut due = None;
     loop {
         let is_idle = due.is_none()
             && within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
         SystemClock.sleep_until(due.take().unwrap_or_else(|| after(SystemClock.now(), ACK_DELAY))).await;
-        let Some(subscription) = subscription.upgrade() else { return };
-        if let Some(subscription) = &mut *subscription.lock().unwrap_or_else(PoisonError::into_inner) {
+        let Some(slot) = slot.upgrade() else { return };
+        if let Some(subscription) = slot.lock().unwrap_or_else(PoisonError::into_inner).open() {
             due = subscription.send_due_acks();
             subscription.collect();
             if is_idle {

@@ -13,6 +13,9 @@ const LONGEST_KEY: usize = 255;
 /// RabbitMQ closes the channel of a message with a longer `expiration`.
 pub(super) const MAX_EXPIRATION: Duration = Duration::from_millis(315_360_000_000);
 
+/// Ten years in milliseconds: an `x-consumer-timeout` that is never reached.
+pub(crate) const LONG_CONSUMER_TIMEOUT: i64 = 315_360_000_000;
+
 /// The `ttl` of AMQP 1.0 has 32 bits.
 pub(super) const MAX_TTL: Duration = Duration::from_millis(u32::MAX as u64);
 

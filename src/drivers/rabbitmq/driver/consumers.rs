@@ -1,16 +1,16 @@
 //! Opens and closes the channel of a source, and starts and ends its consumers.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use lapin::Consumer;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{AMQPValue, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::vigil::Vigil;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::contract::facts::amqp::LONG_CONSUMER_TIMEOUT;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::LOG;
@@ -20,7 +20,7 @@ use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::errors::classify;
 use crate::rabbitmq::message::table;
 use crate::rabbitmq::profile::{Kind, Tenure};
-use crate::rabbitmq::subscription::{Reading, Subscription};
+use crate::rabbitmq::subscription::{Reading, Slot, Subscription};
 
 impl RabbitDriver {
     /// Opens a channel without consumers.
@@ -30,7 +30,6 @@ impl RabbitDriver {
         }
         let setup = self.setup();
         let reading = Reading {
-            tenure,
             safe_requeues: if self.counts_crashes() {
                 Message::SUSPICIOUS
             } else {
@@ -42,19 +41,15 @@ impl RabbitDriver {
         };
         let channel = self.client.consuming.channel().await?;
         self.set_vigil(None);
-        *self.lock() = Some(Subscription::new(
-            channel,
-            self.queue.clone(),
-            reading,
-            self.ceiling.clone(),
-            &self.subscription,
-        ));
+        let mut slot = self.lock();
+        let planner = slot.next_planner(tenure);
+        *slot = Slot::Open(Box::new(Subscription::new(channel, self.queue.clone(), reading, planner, &self.slot)));
         Ok(())
     }
 
     /// Begins to probe the queue, if the source can move to another node.
     pub(super) fn start_vigil(&self) -> Result<()> {
-        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.reading.tenure))?;
+        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.planner.tenure()))?;
         let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
         // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
         let may_be_single = tenure == Tenure::Fixed && setup.profile.may_be_single();
@@ -64,7 +59,7 @@ impl RabbitDriver {
                 queue: self.queue.clone(),
                 host,
                 other_hosts,
-                subscription: Arc::downgrade(&self.subscription),
+                slot: Arc::downgrade(&self.slot),
                 changing: Arc::clone(&self.changing),
             }));
         }
@@ -72,13 +67,12 @@ impl RabbitDriver {
     }
 
     pub(super) fn set_vigil(&self, vigil: Option<Vigil>) {
-        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) =
-            vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
+        let task = vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
+        self.state().vigil = task;
     }
 
     /// Starts a consumer to which the broker pushes up to `limit` unsettled messages. It replaces an anchor.
     pub(super) async fn subscribe(&self, limit: usize) -> Result<()> {
-        let limit = limit.min(u16::MAX.into());
         if limit == 0 {
             return Ok(()); // 0 would mean no limit
         }
@@ -88,7 +82,7 @@ impl RabbitDriver {
 
     /// Stops the deliveries, except those to an anchor. Waits for the messages that are on their way.
     pub(super) async fn unsubscribe(&self) -> Result<()> {
-        match self.on_open(|open| (open.reading.tenure, open.is_anchored())) {
+        match self.on_open(|open| (open.planner.tenure(), open.is_anchored())) {
             Ok((Tenure::Anchored, true)) | Err(_) => Ok(()),
             Ok((Tenure::Anchored, false)) => {
                 let anchor = self.add_consumer(1, i32::MIN).await?;
@@ -96,7 +90,7 @@ impl RabbitDriver {
             }
             Ok(_) => self.cancel_except(None, 0).await,
         }?;
-        self.lock().iter_mut().for_each(Subscription::resume_acks);
+        self.lock().open().into_iter().for_each(Subscription::resume_acks);
         Ok(())
     }
 
@@ -107,56 +101,50 @@ impl RabbitDriver {
             open.is_starting = true;
             open.channel.clone()
         })?;
-        let operation = if self.is_claiming.load(Ordering::Relaxed) { "claim" } else { "receive" };
+        let has_own_timeout = self.plan(|planner, situation| planner.sets_own_timeout(situation.profile))?;
+        let arguments = consumer_arguments(priority, has_own_timeout);
+        let operation = if self.state().is_claiming { "claim" } else { "receive" };
         let start = SystemClock.now();
-        self.started_consumers.fetch_add(1, Ordering::Relaxed);
+        self.state().count_consumer();
         let consumer = match self.own_queue(&channel, operation).await {
-            Ok(()) => channel.answer(operation, self.consume(&channel, limit, priority)).await,
+            Ok(()) => channel.answer(operation, self.consume(&channel, limit, arguments)).await,
             Err(error) => Err(error),
         };
         let consumer = consumer.map_err(|error| {
             if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
                 // The name belongs to the lost connection for as long as a node of the cluster is down.
-                self.renamed.fetch_add(1, Ordering::Relaxed);
+                self.state().renamed += 1;
             }
             if error.kind() == ErrorKind::Timeout {
                 self.client.consuming.leave(&channel.host); // it may be cut off from its cluster
             }
             self.explain(error)
         })?;
-        self.is_claiming.store(false, Ordering::Relaxed);
-        self.is_outdated.store(true, Ordering::Relaxed);
-        if self.may_lack_bindings.swap(false, Ordering::Relaxed) {
+        if self.state().note_consumer() {
             self.client.recovery.rebind(&self.queue);
         }
         let tag = consumer.tag();
-        self.on_open(|open| {
-            let took = SystemClock.now() - start;
-            open.round_time = Some(took.min(open.round_time.unwrap_or(took)));
-            open.add(consumer, priority);
-        })?;
+        self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
         Ok(tag)
     }
 
     /// Completes an error of subscribing. A source that has opened tries again after each of them.
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
-            self.is_outdated.store(true, Ordering::Relaxed);
-            self.may_lack_bindings.store(true, Ordering::Relaxed);
+            self.state().note_missing_queue();
             error = self.client.recovery.refusal_of(&self.queue).unwrap_or(error);
         }
-        let is_transient = error.is_transient() || !self.is_claiming.load(Ordering::Relaxed);
+        let is_transient = error.is_transient() || !self.state().is_claiming;
         let is_named = error.has_context("queue", &self.queue);
         if is_named { error } else { error.with_context("queue", &self.queue) }.with_transient(is_transient)
     }
 
-    async fn consume(&self, channel: &Channel, limit: usize, priority: i32) -> lapin::Result<Consumer> {
+    async fn consume(&self, channel: &Channel, limit: usize, arguments: FieldTable) -> lapin::Result<Consumer> {
         channel.basic_qos(limit as u16, BasicQosOptions::default()).await?;
         // An exclusive queue still accepts other consumers of the same connection. A declared one may need an anchor.
         let exclusive = matches!(self.access, Access::Claimed | Access::Subscribed(_));
         let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
-        let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
-        channel.basic_consume((&*self.queue()).into(), "".into(), options, table(priority)).await
+        channel.basic_consume((&*self.queue()).into(), "".into(), options, arguments).await
     }
 
     /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are on their way.
@@ -173,14 +161,14 @@ impl RabbitDriver {
             Ok(())
         };
         channel.answer("release", cancelled).await?;
-        self.on_open(|open| open.set_limit(limit))
+        self.on_open(|open| open.planner.note_limit(limit))
     }
 
     /// Closes the channel, and deletes an exclusive queue.
     pub(super) async fn end(&self) -> Result<()> {
         self.set_vigil(None);
         let exclusive = !matches!(self.access, Access::Shared);
-        if exclusive && self.lock().is_none() && self.client.consuming.current().is_some() {
+        if exclusive && self.lock().open().is_none() && self.client.consuming.current().is_some() {
             let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
         }
         if self.setup().profile.kind != Kind::Classic {
@@ -188,7 +176,7 @@ impl RabbitDriver {
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.leave_quorum_queue()).await;
         } else if self
             .lock()
-            .as_mut()
+            .open()
             .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.reading.safe_requeues))
         {
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.requeue_suspects()).await;
@@ -223,23 +211,17 @@ impl RabbitDriver {
 
     /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
     async fn leave_quorum_queue(&self) -> Result<()> {
-        let (channel, tenure, failures) = self.on_open(|open| {
+        let (channel, tenure) = self.on_open(|open| {
             open.resume_acks();
-            (open.channel.clone(), open.reading.tenure, open.failures())
+            (open.channel.clone(), open.planner.tenure())
         })?;
-        // After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a
-        // fixed consumer does that while the delivery limit allows it.
-        let setup = self.setup();
-        if tenure != Tenure::Fixed
-            || setup.profile.delays_only_failures()
-            || failures.is_none_or(|failures| failures >= setup.profile.spare_deliveries())
-        {
+        if !self.plan(|planner, situation| planner.leaves_by_closing(situation))? {
             self.cancel_except(None, 0).await?;
             let messages = self.on_open(|open| {
-                open.reading.tenure = Tenure::Free;
+                open.planner.decide(Tenure::Free);
                 open.pushed.len()
             })?;
-            if tenure == Tenure::Fixed && setup.profile.may_be_single() && messages > 0 {
+            if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
                     "a waiting consumer can overtake the prefetched messages, because returning them in order would count \
@@ -259,4 +241,10 @@ impl RabbitDriver {
         }
         Ok(())
     }
+}
+
+fn consumer_arguments(priority: i32, has_own_timeout: bool) -> FieldTable {
+    let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
+    let timeout = has_own_timeout.then_some(("x-consumer-timeout", AMQPValue::LongLongInt(LONG_CONSUMER_TIMEOUT)));
+    table(priority.into_iter().chain(timeout))
 }

@@ -94,7 +94,7 @@ impl RabbitDriver {
         if has_uncounted && state.suspects_left.is_none() {
             self.take_marker(state).await;
         }
-        let (tenure, is_ordered) = self.on_open(|open| (open.reading.tenure, open.is_ordered))?;
+        let (tenure, is_ordered) = self.on_open(|open| (open.planner.tenure(), open.planner.keeps_order()))?;
         let count = fetched.len();
         let mut steps = Vec::with_capacity(count);
         for (mut message, token) in fetched {
@@ -140,7 +140,7 @@ impl RabbitDriver {
         let channel = self.on_open(|open| open.channel.clone())?;
         let answered = channel.answer("receive", channel.basic_qos(1, BasicQosOptions::default())).await;
         // Closing the channel returns the other messages of this fetch.
-        answered.inspect_err(|_| *self.lock() = None)
+        answered.inspect_err(|_| self.lock().close())
     }
 
     async fn take_marker(&self, state: &mut State) {

@@ -1,7 +1,5 @@
 //! Declares the exclusive queue of a source.
 
-use std::sync::atomic::Ordering;
-
 use super::{Access, RabbitDriver};
 use crate::error::Result;
 use crate::rabbitmq::channel::Channel;
@@ -39,7 +37,7 @@ impl RabbitDriver {
                 Ok(())
             }
             Access::Claimed | Access::Declared(_) => {
-                if !self.is_claiming.load(Ordering::Relaxed) {
+                if !self.state().is_claiming {
                     // Fails if the queue is missing, so that the next attempt restores it with its bindings.
                     channel.answer(operation, count(channel, &queue)).await?;
                 }

@@ -3,8 +3,7 @@
 //! The type and the arguments of a queue change only if it is replaced. AMQP never shows policies, and shows a changed
 //! permission only when a command is refused.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Access, DeadLetterPlan, RabbitDriver};
@@ -43,7 +42,7 @@ impl RabbitDriver {
     pub(super) async fn check(&self, Look { operation, is_first }: Look) -> Result<Findings> {
         let mut findings = Findings::default();
         // Without a channel, each fetch inspects the queue, and reports the errors.
-        if !is_first && matches!(self.access, Access::Shared) && self.lock().is_some() {
+        if !is_first && matches!(self.access, Access::Shared) && self.lock().open().is_some() {
             match self.check_queue(operation, &mut findings).await {
                 // The broker checks the permissions of a consumer only when it starts.
                 Err(error) if lacks_permission(&error) => findings.warn(
@@ -81,19 +80,20 @@ impl RabbitDriver {
         Ok(findings)
     }
 
-    /// Closes a channel that was opened for an earlier queue of this name.
-    fn leave_replaced_queue(&self) {
-        self.may_lack_bindings.store(true, Ordering::Relaxed);
-        *self.lock() = None;
+    /// Closes a channel that may have been opened for an earlier queue of this name.
+    pub(super) fn leave_replaced_queue(&self) {
+        self.state().may_lack_bindings = true;
+        self.lock().close();
     }
 
     async fn check_queue(&self, operation: &'static str, findings: &mut Findings) -> Result<()> {
         // For a user who cannot see the arguments, the broker would log several refusals each minute.
-        if self.sees_arguments.load(Ordering::Relaxed) && self.inspect(operation).await? {
+        let sees_arguments = self.state().sees_arguments;
+        if sees_arguments && self.inspect(operation).await? {
             self.leave_replaced_queue();
             return Ok(());
         }
-        let progress = || self.lock().as_mut().and_then(Subscription::progress);
+        let progress = || self.lock().open().and_then(Subscription::progress);
         let before = progress();
         if before.is_none() || self.find_fault(operation).await?.is_none() {
             return Ok(());
@@ -119,12 +119,12 @@ impl RabbitDriver {
         let start = SystemClock.now();
         let count = count_of(&self.client.look_up(operation, &self.queue).await?);
         let is_certain = count.is_certain(SystemClock.now() - start);
-        Ok(self.lock().as_ref().and_then(|open| {
+        Ok(self.lock().open().and_then(|open| {
             // A queue without a leader reports no messages and no consumers. A new channel would return the unsettled
             // messages, which counts towards their delivery limit.
             let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
             // A single active consumer may be waiting for its turn.
-            let may_be_inactive = matches!(open.reading.tenure, Tenure::Fixed | Tenure::AnchoredOrFixed);
+            let may_be_inactive = matches!(open.planner.tenure(), Tenure::Fixed | Tenure::AnchoredOrFixed);
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),
                 false => Some(Fault::Silent),
@@ -141,14 +141,14 @@ impl RabbitDriver {
         }
         // The broker can still count a consumer that was replaced, so only the number of all started ones is a safe bound.
         let all = self.client.look_up("check queue", &self.queue).await?.consumer_count();
-        Ok(all > self.started_consumers.load(Ordering::Relaxed))
+        Ok(all > self.state().started_consumers)
     }
 
     /// Inspects the queue if it may have been replaced. A new consumer must suit it, or could delete it.
     pub(super) async fn inspect_if_outdated(&self) -> Result<()> {
-        if matches!(self.access, Access::Shared) && self.is_outdated.load(Ordering::Relaxed) {
+        if matches!(self.access, Access::Shared) && self.state().is_outdated {
             self.inspect("receive").await.map_err(|error| self.explain(error))?;
-            self.is_outdated.store(false, Ordering::Relaxed);
+            self.state().is_outdated = false;
         }
         Ok(())
     }
@@ -161,9 +161,10 @@ impl RabbitDriver {
             let text = "the queue does not answer; check that its nodes run";
             Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
         })?;
-        self.sees_arguments.store(found.declaration.is_some(), Ordering::Relaxed);
         let is_same_kind = [known.profile.kind, Kind::Unknown].contains(&found.kind);
-        let mut current = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
+        state.sees_arguments = found.declaration.is_some();
+        let current = &mut state.setup;
         // A user who has lost a permission sees less, which does not make the earlier facts wrong.
         if found == current.profile || found.declaration.is_none() && is_same_kind {
             return Ok(false);

@@ -14,10 +14,10 @@ use crate::source::Prefetch;
 impl RabbitDriver {
     /// Ends the consumer. `flush` requeues the pushed messages later, after the older ones.
     pub(super) async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
-        let was_consuming = self.lock().as_ref().is_some_and(Subscription::is_consuming);
+        let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
         self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
         self.unsubscribe().await?;
-        if !(limits.ordered && was_consuming && self.lock().as_ref().is_some_and(is_among_requeued)) {
+        if !(limits.ordered && was_consuming && self.lock().open().is_some_and(|open| is_among_requeued(open))) {
             return Ok(());
         }
         let setup = self.setup();
@@ -44,7 +44,7 @@ impl RabbitDriver {
         self.subscribe(ready.min(most)).await?;
         within(&SystemClock, STEP_LIMIT, self.wait_until(|open| open.credit() == 0)).await;
         self.unsubscribe().await?;
-        self.on_open(|open| open.may_have_returns && ready > most)
+        self.on_open(|open| open.planner.may_have_returns() && ready > most)
     }
 
     async fn count_ready(&self) -> Result<usize> {
@@ -57,7 +57,7 @@ impl RabbitDriver {
 ///
 /// Suspects are left out, because a crash would count against each further message that the source has taken.
 fn is_among_requeued(open: &Subscription) -> bool {
-    open.may_have_returns
+    open.planner.may_have_returns()
         && !open.acks.unsettled.is_empty()
         && !open.reading.has_dead_letters
         && open.failures() < Some(Message::SUSPICIOUS)

@@ -27,16 +27,16 @@ impl RabbitDriver {
             return self.ack(batch.iter().map(|(token, _)| token));
         }
         let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
-        let keeps_order = self.lock().as_ref().is_some_and(|open| open.is_ordered && open.consumers() == 0);
+        let keeps_order = self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
         if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
     }
 
     /// Records acks. They are sent a moment later, with others.
     fn ack<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Vec<Result<()>> {
-        let mut subscription = self.lock();
-        let (has_ended, now) =
-            (subscription.as_mut().is_some_and(Subscription::has_ended), SystemClock.now());
-        let results = tokens.map(|token| match &mut *subscription {
+        let mut slot = self.lock();
+        let has_ended = slot.open().is_some_and(Subscription::has_ended);
+        let now = SystemClock.now();
+        let results = tokens.map(|token| match slot.open() {
             Some(open) if open.has(token) && !has_ended => {
                 open.acks.ack(token.tag, now);
                 Ok(())
@@ -44,8 +44,8 @@ impl RabbitDriver {
             _ => Err(Error::new(ErrorKind::Stale, "settle")),
         });
         let results: Vec<_> = results.collect();
-        if let Some(open) = &mut *subscription {
-            open.turnover.add(results.iter().flatten().count(), now);
+        if let Some(open) = slot.open() {
+            open.planner.note_acks(results.iter().flatten().count(), now);
             open.send_acks_soon();
         }
         results
@@ -86,7 +86,7 @@ impl RabbitDriver {
     ///
     /// Gives up soon, because other consumers may take the messages, and on a closed channel, which the settlements report.
     async fn grown_by(&self, before: usize, added: usize) -> Option<usize> {
-        let channel = self.lock().as_ref()?.channel.clone();
+        let channel = self.lock().open()?.channel.clone();
         let limit = LONGEST_REQUEUE.min(Duration::from_millis(1_000 + added as u64));
         let has_grown = |found: &lapin::Queue| found.message_count() as usize >= before + added;
         Some(count_until(&channel, &self.queue(), limit, has_grown).await?.message_count() as usize)
@@ -104,8 +104,8 @@ impl RabbitDriver {
 
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
-            let reading = self.with(token, |open| open.reading)?;
-            if reading.tenure == Tenure::Fixed {
+            let (reading, tenure) = self.with(token, |open| (open.reading, open.planner.tenure()))?;
+            if tenure == Tenure::Fixed {
                 return self.with(token, |open| open.restore(message, token));
             }
             // A copy would erase the sign of a crash that is not counted yet.
@@ -119,7 +119,7 @@ impl RabbitDriver {
                 }
             }
         }
-        if self.with(token, |open| open.is_ordered)? && self.setup().profile.requeues_at_end() {
+        if self.with(token, |open| open.planner.keeps_order())? && self.setup().profile.requeues_at_end() {
             self.order_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
                 "returned messages lose their order if this quorum queue has no delivery limit; set a high `delivery-limit` in a policy"

@@ -13,7 +13,7 @@ use crate::network::url::Address;
 use crate::rabbitmq::LOG;
 use crate::rabbitmq::client::Client;
 use crate::rabbitmq::probes::{Answer, Probe};
-use crate::rabbitmq::subscription::Subscription;
+use crate::rabbitmq::subscription::{Slot, Subscription};
 
 /// The time without a delivery after which the queue is probed.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub(super) struct Vigil {
     /// The node of the source.
     pub(super) host: Arc<Address>,
     pub(super) other_hosts: Vec<Address>,
-    pub(super) subscription: Weak<Mutex<Option<Subscription>>>,
+    pub(super) slot: Weak<Mutex<Slot>>,
     /// The lock of the driver for changes of its consumer.
     pub(super) changing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -60,7 +60,7 @@ impl Vigil {
     /// A burst can use up the credit just before a probe arrives. The probe then holds the next message for a round
     /// trip, and later ones would overtake it.
     async fn keeping_order<T>(&self, probes: impl Future<Output = T>) -> T {
-        if self.with(|open| open.is_ordered) != Some(true) {
+        if self.with(|open| open.planner.keeps_order()) != Some(true) {
             return probes.await;
         }
         let _guard = self.changing.lock().await;
@@ -75,7 +75,7 @@ impl Vigil {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
-        self.subscription.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(work)
+        self.slot.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).open().map(work)
     }
 
     /// Returns the progress of the consumer, if the broker may push a message to it.
@@ -104,8 +104,8 @@ impl Vigil {
         );
         self.client.publisher.leave(&self.host, |_| true);
         self.client.consuming.leave(&self.host);
-        if let Some(subscription) = self.subscription.upgrade() {
-            *subscription.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        if let Some(slot) = self.slot.upgrade() {
+            slot.lock().unwrap_or_else(PoisonError::into_inner).close();
         }
     }
 }
