@@ -51,6 +51,7 @@ mod wrapper;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -117,7 +118,10 @@ impl<D: Driver> MessageSource for Engine<D> {
         })
     }
 
-    fn set_prefetch(&self, limits: Prefetch) -> bool {
+    fn set_prefetch(&self, mut limits: Prefetch) -> bool {
+        if limits.messages != usize::MAX && self.0.is_keyed_by_single_consumer() {
+            limits.of_single_consumer.get_or_insert(limits.messages);
+        }
         self.0.with(|state| state.budget.limits = limits);
         true
     }
@@ -197,6 +201,10 @@ impl<D: Driver> EngineState for Shared<D> {
 
     fn key_facts(&self) -> KeyFacts {
         self.driver.key_facts()
+    }
+
+    fn is_keyed_by_single_consumer(&self) -> bool {
+        self.keys.are_expected.load(Ordering::Relaxed) && self.driver.has_single_consumer()
     }
 
     fn retry_limits(&self) -> RetryLimits {

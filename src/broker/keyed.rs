@@ -50,12 +50,15 @@ impl Broker {
     ///
     /// An existing queue keeps its limit, which an operator may have [changed](Self::convert_queue). A difference is logged.
     ///
+    /// On RabbitMQ and Kafka, the consumer keeps the order, with [`ordered_by_key`](crate::QueueConsumer::ordered_by_key). On
+    /// [RabbitMQ](crate::guide::brokers::rabbitmq#keyed-queues), each replica must make this call before it opens the source.
+    ///
     /// # Errors
     ///
     /// - `Invalid` if the limit is not between 1 and 10,000, if a plain queue has this name, or if you ask for order and the
     ///   queue has a higher limit.
-    /// - `Unsupported` on RabbitMQ, NATS, BullMQ and standard SQS queues, for a limit above 1 on Kafka and SQS, and on
-    ///   PostgreSQL and SQLite until an old schema is [migrated](Self::migrate).
+    /// - `Unsupported` on NATS, BullMQ, standard SQS queues and over `amqp10://`, for a limit above 1 on RabbitMQ, Kafka and
+    ///   SQS, and on PostgreSQL and SQLite until an old schema is [migrated](Self::migrate).
     pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
         let wanted = check(CREATE, queue, max_per_key)?;
         let found = self.only_builtin(CREATE)?.create_keyed_queue(queue, wanted).await?;

@@ -67,7 +67,8 @@ impl Caller {
     ) {
         let Some(record) = decision.record.clone() else { return };
         if let Some(suspicion) = place.suspicion {
-            crashes::announce(&self.control.queue, message, suspicion, self.control.capabilities);
+            let Control { queue, capabilities, rules, .. } = &*self.control;
+            crashes::announce(queue, message, suspicion, *capabilities, rules.limits_deliveries);
         }
         (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));

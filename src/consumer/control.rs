@@ -135,6 +135,7 @@ pub(super) fn prefetch(rules: Rules) -> Prefetch {
         bytes: rules.max_waiting_bytes,
         ordered: rules.order != Order::None,
         partitions: rules.partition_limits(),
+        of_single_consumer: rules.fixed_prefetch,
     }
 }
 

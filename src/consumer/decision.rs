@@ -117,8 +117,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             }
             // The broker delivers earlier messages of its key again, too. They must be handled first.
             Nack::requeue_now(loss.code())
-        } else if rules.limits_deliveries
-            && let Some(nack) = crashes::dead_letter(&in_flight.message, in_flight.notes.losses, capabilities)
+        } else if let Some(nack) =
+            crashes::dead_letter(&in_flight.message, in_flight.notes.losses, capabilities, rules.limits_deliveries)
         {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {

@@ -27,7 +27,7 @@ use crate::broker::SharedLimit;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
-use crate::source::{MessageSource, Prefetch, adapt, innermost};
+use crate::source::{MessageSource, Prefetch, adapt, innermost, is_keyed_by_single_consumer};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -104,7 +104,7 @@ impl Settings {
             ordered_by: None,
             per_key: Vec::new(),
             retries_in_place: false,
-            max_prefetch: 2_000,
+            max_prefetch: Prefetch::DEFAULT_MAX,
             max_prefetch_bytes: Prefetch::default().bytes,
         }
     }
@@ -205,13 +205,14 @@ impl Settings {
             (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
         // If each delivery is an attempt, a shared message has one retry less, and must not lose its only one.
         let would_lose_retry = !capabilities.exact_attempts && self.retry_policy.retries() == 1;
-        Rules {
+        let rules = Rules {
             concurrency: self.max_concurrent,
             batch_size: self.batch_size,
             batch_wait: self.batch_wait,
             max_waiting: self.max_prefetch,
             max_waiting_bytes: self.max_prefetch_bytes,
             longest_wait: capabilities.lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
+            fixed_prefetch: None,
             order: match (self.keys(), self.retries_in_place) {
                 (0, _) => Order::None,
                 (_, false) => Order::ByKey,
@@ -228,6 +229,17 @@ impl Settings {
             watches_outages: self.watches_outages && self.retry_policy.duration().is_none(),
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
+        };
+        if !is_keyed_by_single_consumer(&*self.source) {
+            return rules;
+        }
+        Rules {
+            fixed_prefetch: Some(self.max_prefetch),
+            // The source holds its whole prefetch in any case, for any time.
+            max_waiting_bytes: usize::MAX,
+            longest_wait: None,
+            limits_deliveries: false,
+            ..rules
         }
     }
 }

@@ -100,6 +100,9 @@ impl Isolation {
             // Each look at a dead letter can be a delivery.
             suspicion = suspicion.without_dead_letters().filter(|weaker| *weaker != Suspicion::Uncounted)?;
         }
+        if !self.tracker.limits_deliveries {
+            suspicion = suspicion.without_dead_letters()?;
+        }
         self.budget.allows(suspicion).then_some(suspicion)
     }
 
@@ -133,7 +136,8 @@ impl Isolation {
         self.last = Some((suspicion, since));
         self.tracker.note_isolation(delivery.message());
         let source = &self.tracker.source;
-        announce(source.queue_name(), delivery.message(), suspicion, source.capabilities());
+        let limits_deliveries = self.tracker.limits_deliveries;
+        announce(source.queue_name(), delivery.message(), suspicion, source.capabilities(), limits_deliveries);
         Some(delivery)
     }
 

@@ -150,7 +150,7 @@ impl Receiver {
             let Some(Delivery { message, receipt }) = self.receive().await? else { continue };
             let losses = self.tracker.losses(&message);
             let broker = self.tracker.source.capabilities();
-            let dead_letter = crashes::dead_letter(&message, losses, broker);
+            let dead_letter = crashes::dead_letter(&message, losses, broker, self.tracker.limits_deliveries);
             let suspicion = Suspicion::of(&message, losses, broker)
                 .filter(|suspicion| !self.tracker.refutes(*suspicion, &message));
             let delivery = StreamDelivery::new(message, receipt, Arc::clone(&self.tracker));

@@ -14,7 +14,7 @@ use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{Losses, MAX_SET_ASIDE, Suspicion};
 use crate::source::{
     BackgroundKeeper, BeforeClose, EngineState, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES, Receipt,
-    innermost,
+    innermost, is_keyed_by_single_consumer,
 };
 
 /// The delays of a message that returns again and again. They are few, because RabbitMQ needs a queue for each.
@@ -38,6 +38,8 @@ pub(super) struct Tracker {
     /// True after the checks of the first `settle`.
     pub(super) has_settled: AtomicBool,
     pub(super) log: ResultLog,
+    /// True if a message is dead-lettered after too many deliveries without a settlement.
+    pub(super) limits_deliveries: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -54,6 +56,7 @@ impl Tracker {
             keeper: BackgroundKeeper::new(Arc::clone(&source)),
             exit: Exit::new(Arc::clone(&source)),
             log: ResultLog::new(&*source),
+            limits_deliveries: !is_keyed_by_single_consumer(&*source),
             source,
             counts: Mutex::default(),
             held: AtomicUsize::new(0),

@@ -10,6 +10,7 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(250)).with_max(Durati
 
 #[derive(Default)]
 pub(super) struct KeyWatch {
+    pub(super) has_fetched: bool,
     pub(super) was_keyed: bool,
     pub(super) was_blocked: bool,
     checks: u32,

@@ -62,7 +62,8 @@ impl<D: Driver> Shared<D> {
                  `windlass convert`"
             );
         }
-        if self.keys.are_expected.swap(false, Relaxed) && !is_keyed && !state.budget.limits.ordered {
+        let is_first = !replace(&mut state.keys.has_fetched, true);
+        if is_first && self.keys.are_expected.load(Relaxed) && !is_keyed && !state.budget.limits.ordered {
             tracing::warn!(
                 target: LOG, queue,
                 "the broker does not hold back the later messages of a key, so workers and retries can reorder them; use a \

@@ -70,14 +70,20 @@ impl Losses {
     }
 }
 
-/// Returns the dead letter for a message that must not be handled again.
+/// Returns the dead letter for a message that must not be handled again. Without `limits_deliveries`, only an operator
+/// decides that.
 #[inline]
-pub(crate) fn dead_letter(message: &Message, losses: Losses, broker: Capabilities) -> Option<Nack> {
+pub(crate) fn dead_letter(
+    message: &Message,
+    losses: Losses,
+    broker: Capabilities,
+    limits_deliveries: bool,
+) -> Option<Nack> {
     if Suspicion::of(message, losses, broker).is_some() && is_named_by_operator(message) {
         let detail = format!("an operator has named it in `{POISON_IDS}`");
         return Some(Nack::dead_letter(Cause::new("poison_message").with_detail(detail)));
     }
-    let detail = too_many_deliveries(message, losses, broker)?;
+    let detail = too_many_deliveries(message, losses, broker).filter(|_| limits_deliveries)?;
     Some(Nack::dead_letter(Cause::new("too_many_deliveries").with_detail(detail)))
 }
 
@@ -103,9 +109,20 @@ fn is_named_by_operator(message: &Message) -> bool {
 }
 
 /// Names a suspect that is about to run. After a crash, this is the last line of windlass in the log.
-pub(crate) fn announce(queue: &str, message: &Message, suspicion: Suspicion, broker: Capabilities) {
+pub(crate) fn announce(
+    queue: &str,
+    message: &Message,
+    suspicion: Suspicion,
+    broker: Capabilities,
+    limits_deliveries: bool,
+) {
     let id = &*message.stable_id();
     match suspicion {
+        Suspicion::Crashes(_) if !limits_deliveries => tracing::warn!(
+            target: LOG, queue, id, unsettled_deliveries = message.unsettled_deliveries(),
+            "a message may be killing the process, or has only waited through many restarts, and is delivered alone; if the \
+             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
+        ),
         Suspicion::Crashes(crashes) => tracing::warn!(
             target: LOG, queue, id, crashes,
             "a message may be killing the process, and is delivered alone; to dead-letter it before crash \

@@ -50,6 +50,11 @@ pub(crate) trait EngineState: Sync {
 
     fn key_facts(&self) -> KeyFacts;
 
+    /// Returns true if the program has created the queue as a keyed one, and its single active consumer keeps the order.
+    ///
+    /// The broker then takes back no message by itself. But each deploy counts as a crash for all that the consumer holds.
+    fn is_keyed_by_single_consumer(&self) -> bool;
+
     fn retry_limits(&self) -> RetryLimits;
 }
 
@@ -61,6 +66,11 @@ pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
 /// Returns the keys of the queue of a source. A source without an engine has a plain queue.
 pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     innermost(source).internals().map(|engine| engine.state.key_facts()).unwrap_or_default()
+}
+
+/// See [`EngineState::is_keyed_by_single_consumer`].
+pub(crate) fn is_keyed_by_single_consumer(source: &dyn MessageSource) -> bool {
+    innermost(source).internals().is_some_and(|engine| engine.state.is_keyed_by_single_consumer())
 }
 
 /// Tells the engine of a source how to count the messages of its queue.

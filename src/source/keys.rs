@@ -43,7 +43,7 @@ impl LastKeyFacts {
 /// The signals about keys between an engine and its users.
 #[derive(Default)]
 pub(crate) struct KeySignals {
-    /// True if the program has created the queue as a keyed one, until the first fetch has checked that.
+    /// True if the program has created the queue as a keyed one.
     pub(crate) are_expected: AtomicBool,
     /// True while the broker has only messages that wait for their keys.
     pub(crate) are_blocking: watch::Sender<bool>,

@@ -23,6 +23,9 @@ pub struct Prefetch {
     pub ordered: bool,
     /// Set by a consumer with keys, for a partitioned source.
     pub(crate) partitions: Option<PartitionLimits>,
+    /// The whole prefetch of a keyed queue with a single active consumer, if the program has chosen it. Unlike `messages`, it
+    /// depends on no other setting and on no measurement.
+    pub(crate) of_single_consumer: Option<usize>,
 }
 
 /// The prefetch in two parts: a pool that any partition may fill, and a reserve of which each has an equal share.
@@ -35,6 +38,9 @@ pub(crate) struct PartitionLimits {
 }
 
 impl Prefetch {
+    /// The default of `max_prefetch`.
+    pub(crate) const DEFAULT_MAX: usize = 2_000;
+
     /// Sets [`messages`](Self::messages).
     #[must_use]
     pub fn with_messages(mut self, messages: usize) -> Self {
@@ -59,6 +65,6 @@ impl Prefetch {
 
 impl Default for Prefetch {
     fn default() -> Self {
-        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false, partitions: None }
+        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false, partitions: None, of_single_consumer: None }
     }
 }

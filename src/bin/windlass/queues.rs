@@ -27,11 +27,21 @@ pub(crate) async fn create(
         }
         None => broker.create_queues(queues).await?,
     }
-    let advice = (max_per_key.is_some() && broker.system() == "kafka")
-        .then(|| "on Kafka, the consumers keep the order of each key; give them `ordered_by_key`".to_owned());
+    let advice = max_per_key.and(advice_for_keys(broker)).map(str::to_owned);
     let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} exists", printable(queue))).collect();
     Ok(Output::new(lines.join("\n"), Value::from_iter(queues.iter().map(|queue| json!({ "queue": queue }))))
         .with_notes(advice))
+}
+
+fn advice_for_keys(broker: &Broker) -> Option<&'static str> {
+    match broker.system() {
+        "kafka" => Some("on Kafka, the consumers keep the order of each key; give them `ordered_by_key`"),
+        "rabbitmq" => Some(
+            "on RabbitMQ, the consumers keep the order of each key; let them call `create_keyed_queue`, too, and give \
+             them `ordered_by_key`",
+        ),
+        _ => None,
+    }
 }
 
 async fn declare(broker: &Broker, file: &Path) -> Result<Output> {

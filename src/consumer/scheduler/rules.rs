@@ -17,6 +17,8 @@ pub(crate) struct Rules {
     pub(crate) max_waiting_bytes: usize,
     /// The time after which waiting messages return to the queue.
     pub(crate) longest_wait: Option<Duration>,
+    /// The prefetch of a keyed queue with a single active consumer.
+    pub(in crate::consumer) fixed_prefetch: Option<usize>,
     pub(crate) order: Order,
     pub(crate) per_key: usize,
     pub(crate) is_partitioned: bool,

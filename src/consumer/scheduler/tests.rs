@@ -28,6 +28,7 @@ const RULES: Rules = Rules {
     call_timeout: None,
     watches_outages: true,
     limits_deliveries: true,
+    fixed_prefetch: None,
     routes: 0,
 };
 

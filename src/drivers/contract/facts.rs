@@ -181,7 +181,7 @@ impl BrokerFacts {
             ..RetryLimits::NONE
         },
         header_format: HeaderFormat::Amqp10,
-        keying: Keying::SingleConsumer,
+        keying: Keying::OtherProtocol,
         max_expiration: Some(amqp::MAX_TTL),
         live: live::AMQP10,
         ..Self::new("rabbitmq")
@@ -195,6 +195,7 @@ impl BrokerFacts {
         returning: Returning::USUAL,
         wait_queues: WaitQueues::ForAll,
         header_format: HeaderFormat::Amqp,
+        keying: Keying::SingleConsumer,
         max_expiration: Some(amqp::MAX_EXPIRATION),
         live: live::RABBITMQ,
         ..Self::AMQP10

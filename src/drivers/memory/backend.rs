@@ -15,6 +15,7 @@ use crate::drivers::contract::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
 };
 use crate::drivers::contract::driver::AsDriver;
+use crate::drivers::contract::facts::amqp::keyed::check_priority;
 use crate::drivers::contract::facts::{Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -46,9 +47,10 @@ impl Connection {
         let now = self.memory.0.clock.now();
         self.with(move |store| {
             let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
-            let queue = store.queue(queue).map_err(unroutable)?;
-            queue.fail(Operation::Publish)?;
-            queue.publish_after(&message, delay.unwrap_or_default(), now);
+            let found = store.queue(queue).map_err(unroutable)?;
+            check_priority(queue, &message, || found.has_single_consumer())?;
+            found.fail(Operation::Publish)?;
+            found.publish_after(&message, delay.unwrap_or_default(), now);
             Ok(())
         })
     }
@@ -170,6 +172,9 @@ impl BuiltinBackend for Connection {
             if found.exclusive {
                 return Err(taken("create keyed queue", queue));
             }
+            if keying == Keying::SingleConsumer {
+                return found.choose_single_consumer(queue, is_new).map(|()| Some(1));
+            }
             // A queue from a test stands for the one that the program creates.
             if found.max_per_key().is_none() && (!found.is_own || keying != Keying::Stored) {
                 found.convert(Some(max_per_key), keying);
@@ -192,7 +197,9 @@ impl BuiltinBackend for Connection {
     }
 
     async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        Ok(self.memory.0.lock().queue(queue)?.max_per_key())
+        let mut store = self.memory.0.lock();
+        let found = store.queue(queue)?;
+        Ok(if found.has_single_consumer() { Some(1) } else { found.max_per_key() })
     }
 
     async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {

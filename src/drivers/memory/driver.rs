@@ -16,7 +16,7 @@ use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::taken;
-use crate::source::{Capabilities, LastKeyFacts, Settlement, SourceOptions};
+use crate::source::{Capabilities, LastKeyFacts, RetryLimits, Settlement, SourceOptions};
 use crate::topology::QueueSpec;
 
 /// The time limit for a dead letter to another broker.
@@ -50,6 +50,7 @@ pub(crate) struct MemoryDriver {
     received_before: Arc<AtomicU64>,
     last_delivery: AtomicU64,
     keys: LastKeyFacts,
+    has_single_consumer: bool,
 }
 
 impl MemoryDriver {
@@ -57,6 +58,7 @@ impl MemoryDriver {
         let mut store = shared.lock();
         let found = store.create(&queue);
         let lease = found.lease;
+        let has_single_consumer = found.has_single_consumer();
         let cuts = Arc::clone(&found.cuts);
         let dead_letters = DeadLetterPlan::new(&queue, found, &SourceOptions::default());
         drop(store);
@@ -74,6 +76,7 @@ impl MemoryDriver {
             received_before,
             last_delivery: AtomicU64::new(0),
             keys: LastKeyFacts::default(),
+            has_single_consumer,
         }
     }
 
@@ -162,7 +165,7 @@ impl BuiltinDriver for MemoryDriver {
             poll_interval: LONGEST_WAIT,
             is_subscriber: self.name != self.queue,
             keys: self.keys.get(),
-            retry_limits: self.shared.facts.retry_limits,
+            retry_limits: if self.has_single_consumer { RetryLimits::NONE } else { self.shared.facts.retry_limits },
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",
@@ -188,6 +191,7 @@ impl BuiltinDriver for MemoryDriver {
             }
             queue.fail(Operation::Receive)?;
             queue.advance(now);
+            queue.subscribe(self.source);
             self.keys.set(queue.key_facts());
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
             queue.fetch(max.min(queue.share(self.place())), bytes, self.source, self.lease, (now, wall))
@@ -275,8 +279,12 @@ impl BuiltinDriver for MemoryDriver {
     }
 
     async fn has_rivals(&self, _: usize) -> Result<bool> {
-        let shares_keys = self.shared.facts.keying != Keying::Partitions;
+        let shares_keys = self.shared.facts.keying != Keying::Partitions && !self.has_single_consumer;
         Ok(shares_keys && self.shared.lock().queue(&self.queue)?.is_held_by_others(self.source))
+    }
+
+    fn has_single_consumer(&self) -> bool {
+        self.has_single_consumer
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {

@@ -4,6 +4,7 @@ mod declaring;
 mod expiration;
 mod live;
 mod rotation;
+mod single_consumer;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 pub(super) use self::declaring::QueueSettings;
 pub(super) use self::rotation::Place;
 use self::rotation::Rotation;
+use self::single_consumer::SingleConsumer;
 use self::turns::Turns;
 use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
@@ -59,6 +61,7 @@ pub(super) struct Queue {
     turns: Turns,
     /// Empty unless the broker imitates another.
     pub(super) rotation: Rotation,
+    single_consumer: Option<SingleConsumer>,
     delayed: BTreeMap<(Instant, u64), Delayed>,
     in_flight: BTreeMap<u64, InFlight>,
     /// The deliveries in `in_flight` that have a lease, by its end.
@@ -494,6 +497,7 @@ impl Queue {
     pub(super) fn take_back_from(&mut self, source: u64, now: Instant) {
         self.disconnect(|owner| owner == source, now);
         self.received_before.remove(&source);
+        self.single_consumer.iter_mut().for_each(|sources| sources.leave(source));
     }
 
     /// Returns all unsettled messages to the queue.
@@ -567,7 +571,11 @@ impl Queue {
 
     /// Returns the number of messages that a source may fetch now.
     pub(super) fn share(&self, place: Place) -> usize {
-        self.rotation.share(place, self.ready.len())
+        match &self.single_consumer {
+            Some(sources) if sources.is_active(place.source) => self.ready.len(),
+            Some(_) => 0,
+            None => self.rotation.share(place, self.ready.len()),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -16,6 +16,7 @@ use crate::broker::{Broker, Change, Key, Presence, QueueStats, Survey, Visitor, 
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::amqp::keyed::check_priority;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::{Wait, refuse_reserved_name};
 use crate::error::{Error, ErrorKind, Result};
@@ -112,6 +113,7 @@ impl BuiltinBackend for RabbitBackend {
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         check("publish", queue)?;
+        check_priority(queue, &message, || self.client.is_keyed(queue))?;
         let Some(delay) = delay else { return self.client.publish(queue, &message).await };
         let wait = Wait::new(delay, queue, None);
         let name = wait.queue();
@@ -134,6 +136,19 @@ impl BuiltinBackend for RabbitBackend {
     async fn create_queue(&self, queue: &str) -> Result<()> {
         check("create queue", queue)?;
         self.client.create_queue(queue).await
+    }
+
+    async fn create_keyed_queue(&self, queue: &str, _: u32) -> Result<Option<u32>> {
+        check("create keyed queue", queue)?;
+        self.client.create_keyed_queue(queue).await?;
+        Ok(Some(1))
+    }
+
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        check("find queue", queue)?;
+        let profile = inspect(&self.client, "find queue", queue).await?;
+        let is_known = profile.declaration.is_some() || self.client.is_keyed(queue);
+        Ok((is_known && profile.obstacle_to_keys().is_none()).then_some(1))
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {

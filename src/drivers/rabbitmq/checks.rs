@@ -9,7 +9,6 @@ use super::channel::Channel;
 use super::client::Client;
 use super::difference::{Current, Difference};
 use super::message::{table, text, write_table};
-use super::object::standard_queue;
 use super::profile::{Kind, Profile};
 use crate::drivers::rabbitmq_rules::declaration::{Declaration, stream_refused};
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -37,21 +36,20 @@ pub(super) async fn inspect_again(
     queue: &str,
     known: Option<&Profile>,
 ) -> Result<Profile> {
-    Inspector { client, operation, queue, first_guess: declaration_of(&standard_queue(queue)) }
-        .run(known)
-        .await
+    let first_guess = declaration_of(&client.recovery.with_record(|record| record.own_settings(queue)));
+    Inspector { client, operation, queue, first_guess }.run(known).await
 }
 
-/// Like [`inspect`], after the broker has refused the declaration of `create_queue`.
+/// Like [`inspect`], after the broker has refused to declare it with these settings.
 pub(super) async fn inspect_after(
     client: &Client,
     operation: &'static str,
-    queue: &str,
+    refused: &QueueSpec,
     refusal: &Error,
 ) -> Result<Profile> {
-    let mut first_guess = declaration_of(&standard_queue(queue));
+    let mut first_guess = declaration_of(refused);
     correct(&mut first_guess, &Chain(refusal).to_string());
-    Inspector { client, operation, queue, first_guess }.run(None).await
+    Inspector { client, operation, queue: &refused.name, first_guess }.run(None).await
 }
 
 struct Inspector<'a> {

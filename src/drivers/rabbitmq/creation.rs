@@ -8,8 +8,11 @@ use super::declarer::{Session, Via};
 use super::difference::{Difference, is_conflict};
 use super::errors::lacks_permission;
 use super::message::{short, write_table};
-use super::object::{Object, standard_queue};
+use super::object::Object;
+use super::profile::Profile;
 use crate::drivers::contract::backend::Binding;
+use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, unsuitable};
+use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Wait;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -29,45 +32,70 @@ impl Client {
         if self.recovery.has_sources() { Via::Separate } else { Via::Consuming }
     }
 
+    pub(super) fn is_keyed(&self, queue: &str) -> bool {
+        self.recovery.with_record(|record| record.keyed.contains(queue))
+    }
+
     /// Creates a queue and its dead-letter queue, or accepts existing ones with other settings.
     pub(super) async fn create_queue(&self, queue: &str) -> Result<()> {
+        self.create_with_dead_letters(self.recovery.with_record(|record| record.own_settings(queue)), |_| Ok(())).await
+    }
+
+    /// Like [`create_queue`](Self::create_queue), but refuses an existing queue that is known not to keep the order.
+    pub(super) async fn create_keyed_queue(&self, queue: &str) -> Result<()> {
+        self.create_with_dead_letters(keyed_queue(queue), |existing| {
+            existing.obstacle_to_keys().map_or(Ok(()), |obstacle| Err(unsuitable(queue, obstacle)))
+        })
+        .await?;
+        self.recovery.with_record(|record| record.keyed.insert(queue.to_owned()));
+        Ok(())
+    }
+
+    /// `check` can refuse a queue that exists with other settings.
+    async fn create_with_dead_letters(&self, queue: QueueSpec, check: impl FnOnce(&Profile) -> Result<()>) -> Result<()> {
         // Once this call has recreated a lost queue, nothing would show that its bindings are missing. But the name of a
         // deleted claim is free, until its own source takes it again.
-        if !self.recovery.with_record(|record| record.is_claimed(queue)) {
-            self.recovery.prepare_queue(queue).await?;
+        if !self.recovery.with_record(|record| record.is_claimed(&queue.name)) {
+            self.recovery.prepare_queue(&queue.name).await?;
         }
         let mut session = self.session(CREATE);
-        for name in [queue, &dead_letter_queue(queue)] {
-            let object = Object::Queue(standard_queue(name));
-            let declared = session.declare(self.connection_for_quorum_queue(), &object).await.flatten();
-            let has_own_settings = declared.is_ok();
-            if let Err(error) = declared {
-                self.accept_existing(name, error).await?;
-            }
-            self.recovery.with_record(|record| record.calls.add_queue(name, has_own_settings));
-        }
+        let existing = self.create_or_inspect(&mut session, &queue).await?;
+        existing.as_ref().map(check).transpose()?;
+        self.accept(&queue.name, existing);
+
+        let dead_letters = standard_queue(&dead_letter_queue(&queue.name));
+        let existing = self.create_or_inspect(&mut session, &dead_letters).await?;
+        self.accept(&dead_letters.name, existing);
         session.end().await;
         Ok(())
     }
 
-    async fn accept_existing(&self, queue: &str, refusal: Error) -> Result<()> {
-        let refusal = refusal.with_context("queue", queue);
+    /// Returns the facts about an existing queue, unless that is known to have these settings.
+    async fn create_or_inspect(&self, session: &mut Session<'_>, queue: &QueueSpec) -> Result<Option<Profile>> {
+        let declared = session.declare(self.connection_for_quorum_queue(), &Object::Queue(queue.clone())).await;
+        let Err(refusal) = declared.flatten() else { return Ok(None) };
+        let refusal = refusal.with_context("queue", &queue.name);
         if !lacks_permission(&refusal) && !is_conflict(&refusal) {
             return Err(refusal);
         }
-        let profile = match inspect_after(self, CREATE, queue, &refusal).await {
-            Err(other) if other.kind() == ErrorKind::NotFound => return Err(refusal),
-            found => found?,
-        };
+        match inspect_after(self, CREATE, queue, &refusal).await {
+            Err(other) if other.kind() == ErrorKind::NotFound => Err(refusal),
+            found => found.map(Some),
+        }
+    }
+
+    /// Notes a queue for the recovery, and warns once about the risks of an `existing` one.
+    fn accept(&self, queue: &str, existing: Option<Profile>) {
+        self.recovery.with_record(|record| record.calls.add_queue(queue, existing.is_none()));
+        let Some(profile) = existing else { return };
         if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
-            return Ok(());
+            return;
         }
         // The user of a source may lack the permission to see the arguments, and could not warn.
         let address = QueueAddress { virtual_host: &self.virtual_host(), queue, version: profile.version };
         if let Some(text) = profile.declaration.and_then(|found| found.default_limit_warning(address)) {
             tracing::warn!(target: LOG, queue, "{}", Escaped(&text));
         }
-        Ok(())
     }
 
     /// Creates a wait queue or a dead-letter queue if it is missing.

@@ -5,6 +5,7 @@ mod copies;
 mod crashes;
 mod dead_letters;
 mod exclusive;
+mod keyed;
 mod look;
 mod prefetch;
 mod release;
@@ -24,6 +25,7 @@ use lapin::options::BasicQosOptions;
 use self::copies::Copies;
 use self::crashes::CrashCounter;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
+use self::keyed::Keyed;
 use self::look::Setup;
 use self::state::State;
 use super::client::Client;
@@ -34,7 +36,6 @@ use super::subscription::{Slot, Subscription, Token};
 use super::topic::Topic;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::drivers::contract::facts::BrokerFacts;
 use crate::drivers::rabbitmq_rules::unanswered;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
@@ -60,6 +61,7 @@ pub(super) struct RabbitDriver {
     queue: String,
     access: Access,
     options: SourceOptions,
+    keyed: Option<Keyed>,
     copies: Copies,
     failing: FailingMarker,
     crashes: CrashCounter,
@@ -90,6 +92,7 @@ impl RabbitDriver {
             registrations.push(client.recovery.register(chosen)?);
         }
         Ok(Self {
+            keyed: client.is_keyed(&queue).then(Keyed::default),
             client,
             state: Mutex::new(State::new(Setup::new(name, &options, profile), registrations, is_claiming)),
             options,
@@ -193,14 +196,15 @@ impl BuiltinDriver for RabbitDriver {
 
     fn facts(&self) -> SourceFacts {
         let is_subscriber = matches!(self.access, Access::Subscribed(_));
+        let setup = self.setup();
         let facts = SourceFacts {
             is_subscriber,
-            retry_limits: BrokerFacts::RABBITMQ.retry_limits,
+            retry_limits: self.retry_limits(&setup.profile),
             ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
         };
         SourceFacts {
             // Each stop would delay all prefetched messages.
-            prefetch_time: if self.setup().profile.delays_requeues() {
+            prefetch_time: if setup.profile.delays_requeues() {
                 Duration::ZERO
             } else {
                 facts.prefetch_time
@@ -219,6 +223,7 @@ impl BuiltinDriver for RabbitDriver {
     async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Token)>> {
         let fetched = self.take_pushed(request)?;
         self.warn_about_loop(&fetched);
+        self.warn_about_priorities(&fetched);
         self.count_crashes(fetched).await
     }
 

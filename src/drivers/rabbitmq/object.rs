@@ -9,7 +9,6 @@ use lapin::types::FieldTable;
 use super::channel::Channel;
 use super::difference::{Current, Difference};
 use super::errors::lacks_permission;
-use crate::drivers::rabbitmq_rules::DELIVERY_LIMIT;
 use crate::error::{Chain, Error, ErrorKind};
 use crate::message::{HeaderValue, Headers};
 use crate::topology::{BindingSpec, Conflict, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
@@ -19,11 +18,6 @@ pub(super) enum Object {
     Exchange(ExchangeSpec),
     Queue(QueueSpec),
     Binding(BindingSpec),
-}
-
-/// Describes a queue with the settings of `create_queue`.
-pub(super) fn standard_queue(name: &str) -> QueueSpec {
-    QueueSpec::quorum(name).argument("x-delivery-limit", DELIVERY_LIMIT)
 }
 
 impl Object {

@@ -8,6 +8,9 @@
 //! AnchoredOrFixed +-> Fixed               the consumer passes its place to a successor with a higher prefetch,
 //!                                         or has the full prefetch from the start
 //! ```
+//!
+//! A keyed queue is always `Keyed`: its prefetch is one setting of the program. A quorum queue delivers returned messages in
+//! the order of their return. If a consumer took only the first of them, and returned those again, they would come last.
 
 #[cfg(test)]
 mod tests;
@@ -242,7 +245,7 @@ impl Planner {
 
     /// Returns true if the consumers set their own `x-consumer-timeout`, so that the broker takes no message back.
     pub(super) fn sets_own_timeout(&self, profile: &Profile) -> bool {
-        self.tenure == Tenure::Fixed && profile.has_single_consumer_timeouts()
+        self.tenure.is_fixed() && profile.has_single_consumer_timeouts()
     }
 
     /// Returns true if the consumer must end with its channel, although that counts as a failed delivery.
@@ -251,7 +254,11 @@ impl Planner {
     /// consumer does that while the delivery limit allows it.
     pub(super) fn leaves_by_closing(&self, Situation { profile, failures, .. }: Situation<'_>) -> bool {
         let is_affordable = failures.is_some_and(|failures| failures < profile.spare_deliveries());
-        self.tenure == Tenure::Fixed && is_affordable && !profile.delays_only_failures()
+        match self.tenure {
+            Tenure::Keyed => true,
+            Tenure::Fixed => is_affordable && !profile.delays_only_failures(),
+            _ => false,
+        }
     }
 }
 
@@ -262,6 +269,9 @@ impl Planner {
     /// It cannot requeue a message, and the broker takes back all that wait for too long. So if it can hand over, it starts
     /// with the messages that are needed at once.
     pub(super) fn first_fixed_limit(&self, demand: Credit, situation: Situation<'_>) -> usize {
+        if self.tenure == Tenure::Keyed {
+            return demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX).clamp(1, HIGHEST_PREFETCH);
+        }
         let Credit { count, limits } = self.allow(demand, situation);
         let limit = if may_grow(situation.profile, limits) { count } else { largest(limits).max(count) };
         limit.min(HIGHEST_PREFETCH)
@@ -277,7 +287,7 @@ impl Planner {
             _ if allowed.count == 0 => Step::Stay,
             Tenure::Fixed => self.plan_handover(allowed, situation),
             Tenure::AnchoredOrFixed if situation.has_pushed => Step::TestClassicQueue,
-            Tenure::AnchoredOrFixed | Tenure::FreeOrFixed => Step::Stay,
+            Tenure::Keyed | Tenure::AnchoredOrFixed | Tenure::FreeOrFixed => Step::Stay,
         };
         (step, allowed.limits.with_ordered(self.keeps_order))
     }

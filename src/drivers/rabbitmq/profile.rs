@@ -1,7 +1,7 @@
 //! The known facts about a queue, and their consequences for a consumer.
 
 use super::requeues::Round;
-use crate::drivers::rabbitmq_rules::DELIVERY_LIMIT;
+use crate::drivers::contract::facts::amqp::{DELIVERY_LIMIT, keyed};
 use crate::drivers::rabbitmq_rules::declaration::{Declaration, Version};
 use crate::message::Message;
 
@@ -39,6 +39,8 @@ pub(super) enum Tenure {
     Anchored,
     /// The consumer must stay active. Its prefetch only grows, and requeued messages stay in the process.
     Fixed,
+    /// Like `Fixed`, for a queue from `create_keyed_queue`. The prefetch never changes, and only closing ends the consumer.
+    Keyed,
     /// A quorum queue that may have a single active consumer. The first fetch decides.
     FreeOrFixed,
     /// A classic queue that may have a single active consumer. The first message decides.
@@ -49,6 +51,10 @@ impl Tenure {
     /// Returns true if a requeue is known to break no promise of the queue.
     pub(super) fn can_requeue(self) -> bool {
         matches!(self, Self::Free | Self::Anchored)
+    }
+
+    pub(super) fn is_fixed(self) -> bool {
+        matches!(self, Self::Fixed | Self::Keyed)
     }
 }
 
@@ -98,6 +104,14 @@ impl Profile {
     /// Returns false if the queue is known to have no single active consumer.
     pub(super) fn may_be_single(&self) -> bool {
         self.declaration.as_ref().is_none_or(Declaration::has_single_consumer)
+    }
+
+    /// Returns the reason why the queue cannot serve as a keyed one, if one is known.
+    pub(super) fn obstacle_to_keys(&self) -> Option<&'static str> {
+        match &self.declaration {
+            Some(declaration) => keyed::obstacle(&declaration.arguments),
+            None => (self.kind == Kind::Classic).then_some("is not a quorum queue"),
+        }
     }
 
     /// Returns true if a [fixed](Tenure::Fixed) consumer can choose its successor.

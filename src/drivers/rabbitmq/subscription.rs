@@ -339,10 +339,11 @@ impl Subscription {
         let is_returned_by_other = is_redelivered && !is_own_return;
         self.last_failures = Some(message.unsettled_deliveries());
         // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
-        if tenure == Tenure::Fixed && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
+        if tenure.is_fixed() && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
             message = message.with_unsettled_deliveries(SHARED_BLAME);
         }
-        let is_kept = matches!(tenure, Tenure::Fixed | Tenure::AnchoredOrFixed)
+        let is_kept = tenure.is_fixed()
+            || tenure == Tenure::AnchoredOrFixed
             || is_requeued_as_copy(&message, safe_requeues);
         let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
         self.acks.deliver(tag);

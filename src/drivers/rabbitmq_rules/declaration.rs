@@ -2,7 +2,8 @@
 //!
 //! AMQP shows the arguments of a queue, but never its policies.
 
-use super::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
+use super::delivery_limit::delivery_limit_advice;
+use crate::drivers::contract::facts::amqp::DELIVERY_LIMIT;
 use crate::engine::Findings;
 use crate::error::{Error, ErrorKind};
 use crate::message::{HeaderValue, Headers};

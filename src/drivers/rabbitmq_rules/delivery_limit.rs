@@ -1,8 +1,6 @@
 //! The number of unsettled deliveries after which a quorum queue drops or dead-letters a message.
 
-/// The limit of the queues that windlass creates, which is out of reach. The default of RabbitMQ 4 is 20, and each lost
-/// connection counts.
-pub(crate) const DELIVERY_LIMIT: i64 = 1_000_000;
+use crate::drivers::contract::facts::amqp::DELIVERY_LIMIT;
 
 /// Returns the warning for a queue that may have the default limit. It ends with a command for a shell.
 ///

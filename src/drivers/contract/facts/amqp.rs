@@ -1,9 +1,12 @@
-//! The names, keys and times that RabbitMQ refuses.
+//! The names, keys and times that RabbitMQ refuses, and the settings of the queues that windlass creates there.
+
+pub(crate) mod keyed;
 
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, origin_of};
+use crate::topology::QueueSpec;
 
 /// The longest name in bytes that is not ASCII, over AMQP 0-9-1.
 const LONGEST_UNICODE: usize = 100;
@@ -13,11 +16,20 @@ const LONGEST_KEY: usize = 255;
 /// RabbitMQ closes the channel of a message with a longer `expiration`.
 pub(super) const MAX_EXPIRATION: Duration = Duration::from_millis(315_360_000_000);
 
+/// The delivery limit of the queues that windlass creates, which is out of reach. The default of RabbitMQ 4 is 20, and each
+/// lost connection counts.
+pub(crate) const DELIVERY_LIMIT: i64 = 1_000_000;
+
 /// Ten years in milliseconds: an `x-consumer-timeout` that is never reached.
 pub(crate) const LONG_CONSUMER_TIMEOUT: i64 = 315_360_000_000;
 
 /// The `ttl` of AMQP 1.0 has 32 bits.
 pub(super) const MAX_TTL: Duration = Duration::from_millis(u32::MAX as u64);
+
+/// Describes a queue with the settings of `create_queue`.
+pub(crate) fn standard_queue(name: &str) -> QueueSpec {
+    QueueSpec::quorum(name).argument("x-delivery-limit", DELIVERY_LIMIT)
+}
 
 pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     if name.is_ascii() || origin_of(name).unwrap_or(name).len() <= LONGEST_UNICODE {

@@ -11,8 +11,10 @@ pub(crate) enum Keying {
     Partitions,
     /// Each key is a group of an SQS FIFO queue.
     Groups,
-    /// There are no keyed queues, but a queue can have a single active consumer.
+    /// The queue has a single active consumer, which keeps the order of all keys.
     SingleConsumer,
+    /// The broker has keyed queues only over AMQP 0-9-1.
+    OtherProtocol,
     None,
 }
 
@@ -23,17 +25,14 @@ impl Keying {
             Self::Groups if !sqs::is_fifo(queue) => {
                 "a standard SQS queue keeps no order; use a FIFO queue, whose name ends with `.fifo`"
             }
-            Self::Partitions | Self::Groups if max_per_key > 1 => {
+            Self::Partitions | Self::Groups | Self::SingleConsumer if max_per_key > 1 => {
                 "this broker runs one message of a key at a time; use a limit of 1, or PostgreSQL, SQLite or Redis"
             }
-            Self::Stored | Self::Partitions | Self::Groups => return Ok(()),
-            Self::SingleConsumer => {
-                "RabbitMQ has no keyed queues; declare a single active consumer (`x-single-active-consumer`), and consume \
-                 with `ordered_by` and `retry_in_place`, which keeps the order but does not scale out"
-            }
+            Self::Stored | Self::Partitions | Self::Groups | Self::SingleConsumer => return Ok(()),
+            Self::OtherProtocol => "RabbitMQ has no keyed queues over AMQP 1.0; connect with `amqp://`",
             Self::None => {
                 "this broker has no keyed queues; run one process with `ordered_by`, or use PostgreSQL, SQLite, Redis, \
-                 Kafka or an SQS FIFO queue"
+                 Kafka, RabbitMQ or an SQS FIFO queue"
             }
         };
         Err(unsupported(operation, text).with_context("queue", queue))
@@ -48,6 +47,10 @@ impl Keying {
             }
             Self::Groups => {
                 "an SQS FIFO queue is always keyed; for a plain queue, move its messages to a standard one"
+            }
+            Self::SingleConsumer => {
+                "RabbitMQ cannot change the settings of a queue; create one with a new name, and bring the backlog there \
+                 with `windlass move`"
             }
             _ => return Ok(()),
         };

@@ -1,13 +1,12 @@
 //! Creates the objects of a topology, and reserves its exclusive queues for their connection.
 
 use super::{Queue, Store};
+use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
+use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::memory::{conflict, exchange};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, taken};
 use crate::topology::{BindingSpec, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
-
-/// The `x-delivery-limit` that `create_queue` sets on RabbitMQ.
-const STANDARD_DELIVERY_LIMIT: i64 = 1_000_000;
 
 /// The settings that a queue would have on RabbitMQ.
 #[derive(Default)]
@@ -17,6 +16,8 @@ pub(crate) enum QueueSettings {
     Undecided,
     /// Those of `create_queue`.
     Standard,
+    /// Those of `create_keyed_queue`.
+    Keyed,
     Declared {
         spec: QueueSpec,
         connection: u64,
@@ -58,11 +59,8 @@ impl Store {
                     format!("{spec} exists, and is not exclusive; declare it as it is, or use another name");
                 Err(Error::new(ErrorKind::AlreadyClaimed, DECLARE).with_message(text))
             }
-            QueueSettings::Standard => {
-                let existing =
-                    QueueSpec::quorum(&spec.name).argument("x-delivery-limit", STANDARD_DELIVERY_LIMIT);
-                conflict::check_queue(spec, &existing)
-            }
+            QueueSettings::Standard => conflict::check_queue(spec, &standard_queue(&spec.name)),
+            QueueSettings::Keyed => conflict::check_queue(spec, &keyed_queue(&spec.name)),
             QueueSettings::Declared { spec: existing, .. } => conflict::check_queue(spec, existing),
         }
     }
@@ -95,7 +93,7 @@ impl Queue {
     pub(crate) fn spec(&self) -> Option<&QueueSpec> {
         match &self.settings {
             QueueSettings::Declared { spec, .. } => Some(spec),
-            QueueSettings::Undecided | QueueSettings::Standard => None,
+            QueueSettings::Undecided | QueueSettings::Standard | QueueSettings::Keyed => None,
         }
     }
 

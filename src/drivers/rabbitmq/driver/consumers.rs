@@ -52,7 +52,7 @@ impl RabbitDriver {
         let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.planner.tenure()))?;
         let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
         // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
-        let may_be_single = tenure == Tenure::Fixed && setup.profile.may_be_single();
+        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
         if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
             self.set_vigil(Some(Vigil {
                 client: Arc::clone(&self.client),
@@ -229,6 +229,8 @@ impl RabbitDriver {
                 );
             }
             self.requeue_pushed(0).await?;
+        } else if tenure == Tenure::Keyed {
+            self.warn_about_hidden_limit();
         }
         let limit = self.on_open(|open| {
             // The next redrive or purge ends after the number of dead letters that the queue reports.

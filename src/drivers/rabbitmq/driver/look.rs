@@ -16,7 +16,7 @@ use crate::rabbitmq::checks::inspect_again;
 use crate::rabbitmq::client::count_of;
 use crate::rabbitmq::dead_end::DeadEnd;
 use crate::rabbitmq::errors::lacks_permission;
-use crate::rabbitmq::profile::{Kind, Profile, Tenure};
+use crate::rabbitmq::profile::{Kind, Profile};
 use crate::rabbitmq::subscription::Subscription;
 use crate::source::SourceOptions;
 
@@ -70,6 +70,7 @@ impl RabbitDriver {
                 findings.omit(DEFAULT_LIMIT_SUBJECT); // `create_queue` has logged it
             }
         }
+        self.check_keys(&mut findings);
         if let Some(found @ DeadEnd::Declared(_)) = self.dead_end() {
             findings.warn("dead-letter key", found.warning(&self.queue));
         }
@@ -124,7 +125,7 @@ impl RabbitDriver {
             // messages, which counts towards their delivery limit.
             let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
             // A single active consumer may be waiting for its turn.
-            let may_be_inactive = matches!(open.planner.tenure(), Tenure::Fixed | Tenure::AnchoredOrFixed);
+            let may_be_inactive = !open.planner.tenure().can_requeue();
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),
                 false => Some(Fault::Silent),

@@ -55,11 +55,14 @@ impl RabbitDriver {
     async fn start(&self, demand: Credit) -> Result<()> {
         self.client.recovery.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
-        let tenure = self.setup().profile.tenure(demand.limits.ordered);
+        let tenure = match self.setup().profile.tenure(demand.limits.ordered) {
+            Tenure::Fixed => self.fixed_tenure(),
+            other => other,
+        };
         self.open(tenure).await?;
         match tenure {
             Tenure::Free | Tenure::Anchored => {}
-            Tenure::Fixed => self.subscribe(self.first_fixed_limit(demand)?).await?,
+            Tenure::Fixed | Tenure::Keyed => self.subscribe(self.first_fixed_limit(demand)?).await?,
             Tenure::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
             Tenure::FreeOrFixed => self.test_quorum_queue(demand).await?,
         }
@@ -71,12 +74,15 @@ impl RabbitDriver {
         let channel = self.on_open(|open| open.channel.clone())?;
         let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
         match channel.answer("receive", got).await {
-            Ok(got) => self.on_open(|open| {
-                open.planner.decide(Tenure::Free);
-                got.into_iter().for_each(|got| open.accept(got.delivery, 0));
-            }),
+            Ok(got) => {
+                self.warn_about_shared_queue();
+                self.on_open(|open| {
+                    open.planner.decide(Tenure::Free);
+                    got.into_iter().for_each(|got| open.accept(got.delivery, 0));
+                })
+            }
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
-                self.open(Tenure::Fixed).await?;
+                self.open(self.fixed_tenure()).await?;
                 self.subscribe(self.first_fixed_limit(demand)?).await
             }
             Err(error) => Err(self.explain(error)),

@@ -13,7 +13,7 @@ use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::LOG;
 use crate::rabbitmq::client::count_until;
-use crate::rabbitmq::profile::{Tenure, is_requeued_as_copy};
+use crate::rabbitmq::profile::is_requeued_as_copy;
 use crate::rabbitmq::requeues::{LONGEST_REQUEUE, Round};
 use crate::rabbitmq::subscription::{Subscription, Token};
 use crate::source::{Cause, DeadLetter};
@@ -105,7 +105,7 @@ impl RabbitDriver {
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
             let (reading, tenure) = self.with(token, |open| (open.reading, open.planner.tenure()))?;
-            if tenure == Tenure::Fixed {
+            if tenure.is_fixed() {
                 return self.with(token, |open| open.restore(message, token));
             }
             // A copy would erase the sign of a crash that is not counted yet.

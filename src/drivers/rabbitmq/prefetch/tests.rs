@@ -64,7 +64,7 @@ impl Channel {
 
     /// Takes all steps for a demand, and returns the highest possible number of unsettled messages.
     fn want(&mut self, count: usize) -> usize {
-        if self.planner.tenure() == Tenure::Fixed && !self.planner.is_consuming() {
+        if self.planner.tenure().is_fixed() && !self.planner.is_consuming() {
             let demand = Credit { count, limits: self.limits };
             let limit = self.ask(|planner, situation| planner.first_fixed_limit(demand, situation));
             self.subscribe(limit);
@@ -263,5 +263,28 @@ fn only_a_fixed_consumer_leaves_by_closing_and_only_while_the_delivery_limit_all
         assert_eq!(single.ask(|planner, situation| planner.leaves_by_closing(situation)), expected);
         let mut shared = Channel { failures, ..Channel::shared() };
         assert!(!shared.ask(|planner, situation| planner.leaves_by_closing(situation)));
+    }
+}
+
+fn keyed(version: Version, max_prefetch: Option<usize>) -> Channel {
+    let mut channel = Channel::single(Kind::Quorum, version);
+    channel.planner.decide(Tenure::Keyed);
+    channel.limits.of_single_consumer = max_prefetch;
+    channel
+}
+
+#[test]
+fn the_prefetch_of_a_keyed_queue_depends_on_one_setting() {
+    for version in [[3, 10, 8], [4, 0, 5], [4, 3, 6]] {
+        for (max_prefetch, expected) in [(None, 2_000), (Some(0), 1), (Some(16), 16), (Some(usize::MAX), 65_535)] {
+            let mut channel = keyed(version, max_prefetch);
+            channel.limits = channel.limits.with_messages(3).with_bytes(1);
+            assert_eq!(channel.want(100), expected);
+            channel.deliver(1, 30);
+            channel.now += PAUSE;
+            assert_eq!([0, 1, 70_000].map(|wanted| channel.step(wanted)), [Step::Stay; 3]);
+            assert!(channel.ask(|planner, situation| planner.leaves_by_closing(situation)));
+            assert_eq!(channel.time_out().want(1), expected);
+        }
     }
 }

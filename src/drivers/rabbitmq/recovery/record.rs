@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
+use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::own_calls::{Call, OwnCalls};
-use crate::rabbitmq::object::{Object, standard_queue};
+use crate::rabbitmq::object::Object;
 use crate::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 
 /// The objects that this broker has declared and not removed.
@@ -18,6 +20,8 @@ pub(in crate::drivers::rabbitmq) struct Record {
     /// The queues of the open sources from `claim`.
     pub(super) claims: BTreeSet<String>,
     pub(in crate::drivers::rabbitmq) calls: OwnCalls,
+    /// The queues from `create_keyed_queue`.
+    pub(in crate::drivers::rabbitmq) keyed: BTreeSet<String>,
 }
 
 impl Record {
@@ -50,6 +54,7 @@ impl Record {
         let destination = Destination::Queue(queue.to_owned());
         self.bindings.retain(|binding| binding.destination != destination);
         self.calls.forget_queue(queue);
+        self.keyed.remove(queue);
     }
 
     pub(super) fn forget_binding(&mut self, binding: &BindingSpec) {
@@ -103,6 +108,11 @@ impl Record {
     /// Returns a queue of a topology.
     pub(in crate::drivers::rabbitmq) fn queue(&self, name: &str) -> Option<&QueueSpec> {
         self.queues.get(name)
+    }
+
+    /// Returns the settings that windlass gives a queue if it has to create it.
+    pub(in crate::drivers::rabbitmq) fn own_settings(&self, queue: &str) -> QueueSpec {
+        if self.keyed.contains(queue) { keyed_queue(queue) } else { standard_queue(queue) }
     }
 
     pub(in crate::drivers::rabbitmq) fn is_claimed(&self, queue: &str) -> bool {
@@ -195,7 +205,7 @@ impl Record {
         for call in self.calls.for_queue(name) {
             match call {
                 Call::CreateQueue(queue) if self.queue(&queue).is_none() => {
-                    objects.push(Object::Queue(standard_queue(&queue)));
+                    objects.push(Object::Queue(self.own_settings(&queue)));
                 }
                 Call::Bind { queue, exchange, pattern } => {
                     objects.push(Object::Binding(BindingSpec::queue(queue, exchange, pattern)));

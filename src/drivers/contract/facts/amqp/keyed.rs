@@ -1,0 +1,53 @@
+//! The settings of a keyed queue on RabbitMQ, and the queues and messages that would break its order.
+
+use super::{DELIVERY_LIMIT, LONG_CONSUMER_TIMEOUT, standard_queue};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::amqp::Properties;
+use crate::message::{HeaderValue, Headers, Message};
+use crate::topology::QueueSpec;
+
+/// Describes a queue with the settings of `create_keyed_queue`. Before RabbitMQ 3.12, the broker ignores the timeout.
+pub(crate) fn keyed_queue(name: &str) -> QueueSpec {
+    standard_queue(name)
+        .argument("x-single-active-consumer", true)
+        .argument("x-consumer-timeout", LONG_CONSUMER_TIMEOUT)
+}
+
+/// Returns the reason why a queue with these arguments cannot serve as a keyed one.
+pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
+    let delivery_limit = arguments.get("x-delivery-limit").and_then(HeaderValue::as_i64);
+    let delayed_retries = arguments.get("x-delayed-retry-type").and_then(HeaderValue::as_str);
+    if arguments.get("x-queue-type").and_then(HeaderValue::as_str) != Some("quorum") {
+        Some("is not a quorum queue")
+    } else if arguments.get("x-single-active-consumer") != Some(&HeaderValue::Bool(true)) {
+        Some("has no single active consumer")
+    } else if delivery_limit.is_none_or(|limit| (0..DELIVERY_LIMIT).contains(&limit)) {
+        Some("has no `x-delivery-limit` of at least 1000000, so deploys could drop its messages")
+    } else if delayed_retries.is_some_and(|kind| kind != "disabled") {
+        Some("delays returned messages because of `x-delayed-retry-type`, so later ones would overtake them")
+    } else {
+        None
+    }
+}
+
+/// Returns the error for an existing queue with an [`obstacle`].
+pub(crate) fn unsuitable(queue: &str, obstacle: &str) -> Error {
+    Error::new(ErrorKind::Invalid, "create keyed queue").with_message(format!(
+        "queue {queue:?} {obstacle}; RabbitMQ cannot convert a queue, so use a new name, and bring the backlog there with \
+         `windlass move`"
+    ))
+}
+
+/// Returns the priority of a message with a key. A quorum queue sorts its messages by it, without any argument.
+pub(crate) fn priority(message: &Message) -> Option<u8> {
+    message.metadata::<Properties>()?.priority.filter(|_| message.key().is_some())
+}
+
+/// Refuses a new message that could overtake earlier ones of its key. A copy stays as its producer has sent it.
+pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOnce() -> bool) -> Result<()> {
+    if priority(message).is_none() || message.is_copy() || !is_keyed() {
+        return Ok(());
+    }
+    let text = format!("queue {queue:?} is keyed, and a priority would change the order of a key; remove the priority");
+    Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
+}

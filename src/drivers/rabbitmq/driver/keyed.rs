@@ -1,0 +1,92 @@
+//! Applies the settings of `create_keyed_queue`, and warns if the queue or its messages cannot keep that promise.
+
+use std::sync::OnceLock;
+
+use super::RabbitDriver;
+use crate::drivers::contract::facts::BrokerFacts;
+use crate::drivers::contract::facts::amqp::keyed::priority;
+use crate::engine::Findings;
+use crate::error::Escaped;
+use crate::message::Message;
+use crate::rabbitmq::LOG;
+use crate::rabbitmq::profile::{Profile, Tenure};
+use crate::rabbitmq::subscription::Token;
+use crate::source::RetryLimits;
+
+/// Exists if the program has created the queue as a keyed one before it has opened the source.
+#[derive(Default)]
+pub(super) struct Keyed {
+    /// The priority of the first message with a key.
+    first_priority: OnceLock<Option<u8>>,
+    priority_warning: OnceLock<()>,
+    sharing_warning: OnceLock<()>,
+}
+
+impl RabbitDriver {
+    /// Returns false if the queue has been replaced by one that does not suit its keys.
+    fn is_keyed(&self, profile: &Profile) -> bool {
+        self.keyed.is_some() && profile.obstacle_to_keys().is_none()
+    }
+
+    /// Returns the tenure of a consumer that must stay active.
+    pub(super) fn fixed_tenure(&self) -> Tenure {
+        if self.is_keyed(&self.setup().profile) { Tenure::Keyed } else { Tenure::Fixed }
+    }
+
+    pub(super) fn retry_limits(&self, profile: &Profile) -> RetryLimits {
+        let has_long_timeout = match self.is_keyed(profile) {
+            true => profile.version >= Some([3, 12, 0]),
+            false => profile.declaration.is_some() && profile.has_single_consumer_timeouts(),
+        };
+        if has_long_timeout { RetryLimits::NONE } else { BrokerFacts::RABBITMQ.retry_limits }
+    }
+
+    pub(super) fn check_keys(&self, findings: &mut Findings) {
+        if let Some(obstacle) = self.keyed.as_ref().and_then(|_| self.setup().profile.obstacle_to_keys()) {
+            findings.warn("keys", not_keyed(obstacle));
+        }
+    }
+
+    /// Warns once if a user who cannot see the arguments finds that all consumers get messages.
+    pub(super) fn warn_about_shared_queue(&self) {
+        if self.keyed.as_ref().is_some_and(|keyed| keyed.sharing_warning.set(()).is_ok()) {
+            let text = not_keyed("has no single active consumer");
+            tracing::warn!(target: LOG, queue = self.queue, "{}", Escaped(&text));
+        }
+    }
+
+    /// Warns at a stop that could use up a delivery limit which this user cannot see.
+    pub(super) fn warn_about_hidden_limit(&self) {
+        let setup = self.setup();
+        let failures = self.lock().open().and_then(|open| open.failures().filter(|_| !open.acks.unsettled.is_empty()));
+        if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
+            tracing::warn!(
+                target: LOG, queue = self.queue, unsettled_deliveries = failures,
+                "each stop counts towards the delivery limit of the queue, which this user cannot see; unless the queue is \
+                 from `create_keyed_queue` or `windlass create`, raise that limit, or the broker drops these messages"
+            );
+        }
+    }
+
+    /// Warns once if other publishers use several priorities.
+    pub(super) fn warn_about_priorities(&self, fetched: &[(Message, Token)]) {
+        let Some(keyed) = &self.keyed else { return };
+        for (message, _) in fetched.iter().filter(|(message, _)| message.key().is_some()) {
+            let found = priority(message);
+            if found != *keyed.first_priority.get_or_init(|| found) && keyed.priority_warning.set(()).is_ok() {
+                tracing::warn!(
+                    target: LOG, queue = self.queue, id = message.id(),
+                    "the messages of this keyed queue have different priorities, so the broker can reorder them; publish \
+                     them without a priority"
+                );
+            }
+        }
+    }
+}
+
+fn not_keyed(obstacle: &str) -> String {
+    format!(
+        "the queue is not keyed, so its keys can lose their order: it {obstacle}; replace it with one from \
+         `create_keyed_queue`"
+    )
+}
