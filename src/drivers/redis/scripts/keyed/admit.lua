@@ -7,13 +7,29 @@ local function text_of(value)
   if type(value) == 'boolean' then return tostring(value) end
 end
 
+-- Returns the headers in the JSON text of the properties.
+local function headers_of(json)
+  local is_json, properties = pcall(cjson.decode, json)
+  return is_json and type(properties) == 'table' and type(properties.headers) == 'table' and properties.headers or {}
+end
+
+-- Returns a header as text. Lua reads each number as a double, which rounds a long integer. So that is read again, in quotes.
+local function header_in(json, headers, name)
+  local value = headers[name]
+  if type(value) == 'number' and math.abs(value) >= 2 ^ 53 then
+    local integer = '("' .. string.gsub(name, '%-', '%%-') .. '"%s*:%s*)(%-?%d+)(%s*[,}])'
+    value = headers_of((string.gsub(json, integer, '%1"%2"%3')))[name] or value
+  end
+  return text_of(value)
+end
+
 -- Returns the key of an entry. A further field counts as a header. In an outbox, each destination has its own keys.
 local function key_of(fields)
   local named = {}
   for i = 1, #fields, 2 do named[fields[i]] = fields[i + 1] end
-  local is_json, properties = pcall(cjson.decode, named['windlass-properties'] or named.properties or '{}')
-  local headers = is_json and type(properties) == 'table' and type(properties.headers) == 'table' and properties.headers or {}
-  local function header(name) return text_of(headers[name]) or named[name] end
+  local json = named['windlass-properties'] or named.properties or '{}'
+  local headers = headers_of(json)
+  local function header(name) return header_in(json, headers, name) or named[name] end
   local destination = header('windlass-to-queue') or header('windlass-to-topic') or header('windlass-to-exchange')
   if not destination then return header('windlass-key') end
   local key = header('windlass-order-key') or header('windlass-key') or header('MessageGroupId')
