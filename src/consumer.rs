@@ -188,7 +188,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// For a service, pass [`RetryPolicy::for_up_to`], which also replaces the rule for [outages](crate::guide::outages).
     #[doc(alias("max_attempts", "max_retries"))]
     pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.settings.retry_policy = policy;
+        self.settings.retry_policy = Some(policy);
         self
     }
 
@@ -340,7 +340,9 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 
     /// Limits the number of messages that the consumer holds beyond one for each worker. Default: 2,000.
     ///
-    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key.
+    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. On a
+    /// [keyed RabbitMQ queue](crate::guide::brokers::rabbitmq#keyed-queues), this is the whole prefetch, and lowering it can
+    /// reorder the queue.
     pub fn max_prefetch(mut self, messages: usize) -> Self {
         self.settings.max_prefetch = messages;
         self
@@ -360,11 +362,11 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 impl<H, T: 'static> QueueConsumer<H, T> {
     /// Keeps the order of each [key](Message::with_key), also through retries, where the broker leaves that to the consumer.
     ///
-    /// Kafka needs this line, and so does a single active consumer on RabbitMQ. There, it is [`ordered_by`](Self::ordered_by)
-    /// with [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of
-    /// 1, it leaves the order and the retries to the broker, so one program runs on all of them.
+    /// Kafka and RabbitMQ need this line. There, it is [`ordered_by`](Self::ordered_by) with
+    /// [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of 1, it
+    /// has no effect and no cost, so one program runs on all of them. Do not use it with a higher limit.
     pub fn ordered_by_key(mut self) -> Self {
-        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
+        self.settings.ordered_by = Some(KeyOf::Own);
         self.retry_in_place()
     }
 
@@ -421,7 +423,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     ///
     /// At a pause or a shutdown, waiting messages return to the queue when the running handlers have ended.
     ///
-    /// On RabbitMQ, all attempts of a message must fit into the broker's `consumer_timeout`, 30 minutes by default.
+    /// On RabbitMQ, all attempts of a message must fit into the broker's
+    /// [`consumer_timeout`](crate::guide::brokers::rabbitmq#consumer-timeout), except on a keyed queue.
     pub fn retry_in_place(mut self) -> Self {
         self.settings.retries_in_place = true;
         self

@@ -148,7 +148,7 @@ impl<H, T: 'static> BatchConsumer<H, T> {
 
     /// Like [`QueueConsumer::ordered_by_key`](super::QueueConsumer::ordered_by_key).
     pub fn ordered_by_key(mut self) -> Self {
-        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
+        self.settings.ordered_by = Some(KeyOf::Own);
         self.retry_in_place()
     }
 
@@ -197,7 +197,7 @@ impl<H, T: 'static> BatchConsumer<H, T> {
 
     /// Like [`QueueConsumer::retry_policy`](super::QueueConsumer::retry_policy).
     pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.settings.retry_policy = policy;
+        self.settings.retry_policy = Some(policy);
         self
     }
 

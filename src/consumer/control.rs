@@ -41,7 +41,7 @@ pub(super) struct Control {
     pub(super) handler_name: Arc<str>,
     pub(super) routes: Option<Arc<Routes>>,
     pub(super) clock: Arc<dyn Clock>,
-    /// The rules at the start. The [`View`] has the current concurrency.
+    /// The rules at the start. The scheduler has the current concurrency and order.
     pub(super) rules: Rules,
     pub(super) retry_policy: RetryPolicy,
     pub(super) readiness: Option<watch::Receiver<bool>>,
@@ -95,6 +95,8 @@ pub(super) struct State {
     /// The first error that has ended the consumer.
     pub(super) failure: Option<Error>,
     pub(super) has_stopped_when_idle: bool,
+    /// With `ordered_by_key`: the limit of a keyed queue at the last receive.
+    pub(super) max_per_key: Option<u32>,
     pub(super) view: View,
 }
 
@@ -182,6 +184,7 @@ impl Control {
             suspect_queue: None,
             failure: None,
             has_stopped_when_idle: false,
+            max_per_key: None,
             view,
         };
         let engine = innermost(&*source).internals().filter(|_| rules.batch_size > 1);

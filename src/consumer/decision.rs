@@ -117,9 +117,12 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             }
             // The broker delivers earlier messages of its key again, too. They must be handled first.
             Nack::requeue_now(loss.code())
-        } else if let Some(nack) =
-            crashes::dead_letter(&in_flight.message, in_flight.notes.losses, capabilities, rules.limits_deliveries)
-        {
+        } else if let Some(nack) = crashes::dead_letter(
+            &in_flight.message,
+            in_flight.notes.losses,
+            capabilities,
+            rules.limits_deliveries,
+        ) {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {
             postponed(delay, "other messages of its route have failed")

@@ -26,15 +26,16 @@ pub(super) struct Tasks {
 
 /// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
 pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration) {
-    let Control { clock, queue, rules, .. } = control;
+    let Control { clock, queue, .. } = control;
+    let order = control.read(|state| state.scheduler.rules().order);
     let (began, before, in_flight) =
         control.update(|state, now| (now, state.stats, state.scheduler.in_flight()));
     // With retries in place, a running message may fail, and must then return ahead of the others of its key.
-    if rules.order != Order::ByKeyThroughRetries {
+    if order != Order::ByKeyThroughRetries {
         control.update(|state, _| state.scheduler.release_all());
     }
     end_workers(control, &mut tasks, timeout).await;
-    if rules.order != Order::None {
+    if order != Order::None {
         // Closing would return the messages, too, but not in order.
         let left = after(began, timeout.saturating_add(GRACE * 2)).saturating_duration_since(clock.now());
         control.update(|state, _| state.scheduler.release_all());

@@ -1,6 +1,7 @@
 //! Finds the key of a message, for `ordered_by` and `max_per_key`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,9 +9,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::control::Control;
+use super::control::{Control, State, prefetch};
 use super::in_flight::Place;
 use super::probe::Probe;
+use super::scheduler::Order;
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
@@ -64,6 +66,12 @@ pub(super) struct Key {
     pub(super) text: Option<String>,
 }
 
+impl Key {
+    fn of_text(text: String) -> Self {
+        Self { hash: hash(&text), text: Some(text) }
+    }
+}
+
 /// The user's function for keys.
 pub(super) enum KeyOf {
     Message {
@@ -72,6 +80,8 @@ pub(super) enum KeyOf {
         keyless: AtomicU32,
     },
     Payload(OfPayload),
+    /// The keys of a keyed queue, except while the broker itself keeps their order. A conversion can change that at any time.
+    Own,
     /// Reports each key to a crash test.
     Probed(Box<KeyOf>, Arc<dyn Probe>),
 }
@@ -93,16 +103,6 @@ impl KeyOf {
         Self::Message { function, keyless: AtomicU32::new(0) }
     }
 
-    /// Uses the keys of a keyed queue, except while the broker itself keeps their order. A conversion can change that at any
-    /// time. Messages without a key are normal here, so they cause no warning.
-    pub(super) fn own_key(source: Arc<dyn MessageSource>) -> Self {
-        let function = Box::new(move |message: &Message| match key_facts(&*source).keeps_order() {
-            true => None,
-            false => message.key_in_queue(),
-        });
-        Self::Message { function, keyless: AtomicU32::new(KEYLESS_WARNING) }
-    }
-
     /// The payload is not kept for the call, because the limits of the prefetch cover only the size of the body.
     pub(super) fn of_payload<T: 'static, K: Hash>(
         decoder: Decoder<T>,
@@ -120,6 +120,8 @@ impl KeyOf {
         let function = match self {
             Self::Message { function, keyless } => return of_message(function, keyless, control, message),
             Self::Payload(function) => function,
+            Self::Own if key_facts(&*control.source).keeps_order() => return None,
+            Self::Own => return message.key_in_queue().map(Key::of_text),
             Self::Probed(key_of, probe) => return probed_key(key_of, &**probe, control, message).await,
         };
         match AssertUnwindSafe(function(message.clone())).catch_unwind().await {
@@ -132,6 +134,25 @@ impl KeyOf {
                 None
             }
         }
+    }
+}
+
+/// Lets a consumer with `ordered_by_key` run like one without, for as long as the broker keeps the order. An order of its own
+/// would keep prefetched keys from the other replicas.
+pub(super) fn follow_queue(control: &Control, state: &mut State) {
+    let facts = key_facts(&*control.source);
+    if replace(&mut state.max_per_key, facts.max_per_key) == facts.max_per_key {
+        return;
+    }
+    state.scheduler.set_order(if facts.keeps_order() { Order::None } else { control.rules.order });
+    control.source.set_prefetch(prefetch(state.scheduler.rules()));
+    if let Some(max_per_key @ 2..) = facts.max_per_key {
+        tracing::warn!(
+            queue = &*control.queue,
+            max_per_key,
+            "the queue allows several messages of a key at once, so `ordered_by_key` keeps no order, and only lowers that limit \
+             to one in each process; remove it, or convert the queue to a limit of 1"
+        );
     }
 }
 
@@ -182,5 +203,5 @@ fn of_message(
             );
         }
     }
-    key.map(|text| Key { hash: hash(&text), text: Some(text) })
+    key.map(Key::of_text)
 }

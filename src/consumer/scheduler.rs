@@ -305,6 +305,10 @@ impl Scheduler {
             && batch.first().is_some_and(|first| !matches!(first.place.turn, Turn::Refused(_)))
     }
 
+    pub(super) fn rules(&self) -> Rules {
+        self.rules
+    }
+
     pub(super) fn concurrency(&self) -> usize {
         self.rules.concurrency
     }
@@ -523,6 +527,10 @@ impl Scheduler {
 
     pub(super) fn set_concurrency(&mut self, concurrency: usize) {
         self.rules.concurrency = concurrency;
+    }
+
+    pub(super) fn set_order(&mut self, order: Order) {
+        self.rules.order = order;
     }
 
     pub(super) fn set_rate_limit(&mut self, limit: Option<RateLimit>) {

@@ -27,7 +27,7 @@ use crate::broker::SharedLimit;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
-use crate::source::{MessageSource, Prefetch, adapt, innermost, is_keyed_by_single_consumer};
+use crate::source::{Internals, MessageSource, Prefetch, adapt, innermost, is_keyed_by_single_consumer};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -58,7 +58,8 @@ pub(super) struct Settings {
     pub(super) timeout: Option<Duration>,
     pub(super) batch_size: usize,
     pub(super) batch_wait: Duration,
-    pub(super) retry_policy: RetryPolicy,
+    /// `None` if the program has left the default.
+    pub(super) retry_policy: Option<RetryPolicy>,
     pub(super) drain_timeout: Duration,
     pub(super) idle_timeout: Option<Duration>,
     pub(super) readiness: Option<watch::Receiver<bool>>,
@@ -94,7 +95,7 @@ impl Settings {
             timeout: None,
             batch_size: 1,
             batch_wait: Duration::ZERO,
-            retry_policy: RetryPolicy::default(),
+            retry_policy: None,
             drain_timeout: Duration::from_secs(10),
             idle_timeout: None,
             readiness: None,
@@ -116,11 +117,10 @@ impl Settings {
             engine.state.watch_crashes();
         }
         let mut rules = self.rules();
-        if let Some(engine) = innermost(&*self.source).internals() {
-            engine
-                .keys
-                .watches_rivals
-                .store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
+        if let Some(Internals { keys, .. }) = innermost(&*self.source).internals() {
+            keys.watches_rivals.store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
+            keys.are_ordered_by_consumer.store(rules.has_own_keys, Ordering::Relaxed);
+            keys.lacks_retry_policy.store(self.retry_policy.is_none(), Ordering::Relaxed);
         }
         if !self.source.set_prefetch(prefetch(rules)) {
             if rules.order != Order::None {
@@ -130,8 +130,8 @@ impl Settings {
         }
         self.breakers.extend(self.circuit_breaker.clone());
         let names = (self.handler_name, self.routes);
-        let control =
-            Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
+        let retry_policy = self.retry_policy.unwrap_or_default();
+        let control = Control::new(self.source, names, rules, retry_policy, self.readiness, self.breakers);
         let shared_limit = self.shared_limits.pop();
         control.update(|state, _| {
             state.scheduler.set_rate_limit(self.rate_limit);
@@ -172,7 +172,7 @@ impl Settings {
     fn check(&self) -> Result<()> {
         check_concurrency(START, self.max_concurrent)?;
         self.rate_limit.iter().try_for_each(|limit| check_rate_limit(START, *limit))?;
-        let text = if self.retry_policy.has_zero_delay() {
+        let text = if self.retry_policy.as_ref().is_some_and(RetryPolicy::has_zero_delay) {
             "the retry policy has a zero delay; use at least 1 ms".to_owned()
         } else if let Some(mistake) = self.routes.as_ref().and_then(|routes| routes.mistake()) {
             mistake.to_owned()
@@ -203,8 +203,9 @@ impl Settings {
     fn rules(&self) -> Rules {
         let (capabilities, per_key) =
             (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
+        let retry_policy = self.retry_policy.clone().unwrap_or_default();
         // If each delivery is an attempt, a shared message has one retry less, and must not lose its only one.
-        let would_lose_retry = !capabilities.exact_attempts && self.retry_policy.retries() == 1;
+        let would_lose_retry = !capabilities.exact_attempts && retry_policy.retries() == 1;
         let rules = Rules {
             concurrency: self.max_concurrent,
             batch_size: self.batch_size,
@@ -218,6 +219,7 @@ impl Settings {
                 (_, false) => Order::ByKey,
                 (_, true) => Order::ByKeyThroughRetries,
             },
+            has_own_keys: matches!(self.ordered_by, Some(KeyOf::Own)),
             per_key,
             is_partitioned: capabilities.partitioned,
             // With one turn for each key, another consumer would break the order. A partition has only one consumer.
@@ -226,7 +228,7 @@ impl Settings {
             has_engine: innermost(&*self.source).internals().is_some(),
             idle_timeout: self.idle_timeout,
             call_timeout: self.timeout,
-            watches_outages: self.watches_outages && self.retry_policy.duration().is_none(),
+            watches_outages: self.watches_outages && retry_policy.duration().is_none(),
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
         };

@@ -25,7 +25,6 @@ use super::progress::StallReason;
 use super::release;
 use super::reporter::Reporter;
 use super::reserver;
-use super::scheduler::Rules;
 use super::settler::Settler;
 use super::status::{ShutdownReport, Status};
 use super::worker::Workers;
@@ -123,7 +122,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             announcer.announce_long_calls(now);
         }
         if replace(&mut concurrency, view.concurrency) != concurrency {
-            control.source.set_prefetch(prefetch(Rules { concurrency, ..control.rules }));
+            control.read(|state| control.source.set_prefetch(prefetch(state.scheduler.rules())));
         }
         // Workers beyond a lowered limit stay, and are idle.
         while tasks.workers.len() < concurrency {

@@ -58,7 +58,7 @@ use super::callee::each;
 use super::control::{Control, State};
 use super::decision;
 use super::in_flight::{InFlight, Place};
-use super::keys::{KeyOf, warn_about_rivals};
+use super::keys::{KeyOf, follow_queue, warn_about_rivals};
 use super::progress::StallReason;
 use super::scheduler::{CallResult, Order, Step};
 use super::settler::Settler;
@@ -175,6 +175,9 @@ impl Worker<'_> {
                 self.batch
                     .drain(..)
                     .for_each(|in_flight| decision::admit(self.control, in_flight, state, now));
+                if self.control.rules.has_own_keys {
+                    follow_queue(self.control, state);
+                }
             }
             Activity::Calling { .. } => {
                 self.tempo.end_call(now);
@@ -246,7 +249,7 @@ impl Worker<'_> {
     }
 
     async fn receive_from_source(&mut self, wanted: usize) -> Result<()> {
-        let Control { source, rules, .. } = self.control;
+        let source = &self.control.source;
         if wanted == 1 {
             let delivery = source.receive().await?;
             self.accept([delivery]);
@@ -258,6 +261,7 @@ impl Worker<'_> {
             Poll::Pending => {
                 self.tempo.is_quick = false;
                 // In a quiet queue, each worker waits for its own message, which then starts without a further wake-up.
+                let rules = self.control.read(|state| state.scheduler.rules());
                 if rules.order == Order::None && rules.batch_size == 1 {
                     return Ok(());
                 }

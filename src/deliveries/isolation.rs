@@ -137,7 +137,13 @@ impl Isolation {
         self.tracker.note_isolation(delivery.message());
         let source = &self.tracker.source;
         let limits_deliveries = self.tracker.limits_deliveries;
-        announce(source.queue_name(), delivery.message(), suspicion, source.capabilities(), limits_deliveries);
+        announce(
+            source.queue_name(),
+            delivery.message(),
+            suspicion,
+            source.capabilities(),
+            limits_deliveries,
+        );
         Some(delivery)
     }
 

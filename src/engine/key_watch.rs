@@ -4,20 +4,36 @@ use std::time::{Duration, Instant};
 
 use crate::backoff::Backoff;
 use crate::clock::after;
+use crate::message::Message;
 
 /// The pauses between two checks for rivals. They can grow, because the newer of two processes notices the older one.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(250)).with_max(Duration::from_secs(10));
+
+/// The number of first messages without a key after which their publisher has probably forgotten it.
+pub(super) const MOST_KEYLESS: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct KeyWatch {
     pub(super) has_fetched: bool,
     pub(super) was_keyed: bool,
     pub(super) was_blocked: bool,
+    /// The number of messages without a key. It jumps to [`MOST_KEYLESS`] at the first one with a key.
+    keyless: u32,
     checks: u32,
     next_check: Option<Instant>,
 }
 
 impl KeyWatch {
+    /// Counts a message of an ordered queue. Returns true once, if none of the first ones has a key.
+    pub(super) fn lacks_keys(&mut self, message: &Message) -> bool {
+        if self.keyless == MOST_KEYLESS || message.attempt() > 1 || message.unsettled_deliveries() > 0 {
+            return false;
+        }
+        let has_key = message.has_key_or_needs_none();
+        self.keyless = if has_key { MOST_KEYLESS } else { self.keyless + 1 };
+        !has_key && self.keyless == MOST_KEYLESS
+    }
+
     /// Returns true once for each check that is due.
     pub(super) fn take_check(&mut self, now: Instant) -> bool {
         let is_due = self.next_check.is_none_or(|next| next <= now);

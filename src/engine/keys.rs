@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::driver::Driver;
+use super::key_watch::MOST_KEYLESS;
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::within;
 use crate::error::{Chain, Escaped};
@@ -68,6 +69,31 @@ impl<D: Driver> Shared<D> {
                 target: LOG, queue,
                 "the broker does not hold back the later messages of a key, so workers and retries can reorder them; use a \
                  consumer with `ordered_by_key`"
+            );
+        }
+        let wants_order =
+            self.keys.are_expected.load(Relaxed) || self.keys.are_ordered_by_consumer.load(Relaxed);
+        if facts.keeps_order() || !is_keyed && wants_order {
+            self.check_ordered_queue(state, fetched);
+        }
+    }
+
+    /// Warns about the mistakes that let messages overtake each other, although the queue keeps their order.
+    fn check_ordered_queue(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
+        let queue = self.driver.queue_name();
+        if self.keys.lacks_retry_policy.swap(false, Relaxed) {
+            tracing::warn!(
+                target: LOG, queue,
+                "the consumer of this ordered queue has the default retries, so an outage of 7 s dead-letters a message, and \
+                 the later ones of its key run without it; set a `retry_policy` (see `docs/keyed_queues.md`)"
+            );
+        }
+        // A tool only passes the messages on.
+        if state.crashes.is_wanted && fetched.iter().any(|(message, _)| state.keys.lacks_keys(message)) {
+            tracing::warn!(
+                target: LOG, queue,
+                "none of the first {MOST_KEYLESS} messages of this ordered queue has a key, so they run in any order; publish \
+                 them with `Message::with_key`, or forward them with `Forward::send_with_key`"
             );
         }
     }

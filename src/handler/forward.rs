@@ -77,9 +77,35 @@ impl Forward {
         Self::default()
     }
 
-    /// Adds a payload for a typed queue.
+    /// Adds a payload for a typed queue. It does not inherit the key of the handled message.
     pub fn send<T: 'static, C: Codec<T>>(self, queue: &Queue<T, C>, payload: &T) -> Self {
         self.send_after(queue, payload, Duration::ZERO)
+    }
+
+    /// Like [`send`](Self::send), with the [key](Message::with_key) for a [keyed queue](crate::guide::keyed_queues).
+    ///
+    /// ```
+    /// # #[cfg(feature = "json")]
+    /// # mod example {
+    /// use windlass::handler::Forward;
+    /// use windlass::{Context, HandlerError, Queue};
+    ///
+    /// const STATEMENTS: Queue<i64> = Queue::new("statements");
+    ///
+    /// async fn book((account, cents): (u64, i64), _: Context) -> Result<Forward, HandlerError> {
+    ///     Ok(Forward::new().send_with_key(&STATEMENTS, &cents, account))
+    /// }
+    /// # }
+    /// ```
+    pub fn send_with_key<T: 'static, C: Codec<T>>(
+        mut self,
+        queue: &Queue<T, C>,
+        payload: &T,
+        key: impl ToString,
+    ) -> Self {
+        let message = queue.message(payload).map(|message| message.with_key(key));
+        self.messages.push((queue.name().to_owned(), message, Duration::ZERO));
+        self
     }
 
     /// Like [`send`](Self::send), with the delay of [`Broker::publish_after`].

@@ -57,6 +57,11 @@ impl Message {
         Some(format!("{destination}/{}", self.first_header(ORDER_KEYS)?))
     }
 
+    /// Returns true if this message has a key or an SQS message group, or is in an outbox, where order is optional.
+    pub(crate) fn has_key_or_needs_none(&self) -> bool {
+        self.first_header(ORDER_KEYS).or_else(|| self.first_header(Self::DESTINATIONS)).is_some()
+    }
+
     fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
         names.into_iter().find_map(|name| self.headers().get(name)?.to_text())
     }

@@ -45,6 +45,10 @@ impl LastKeyFacts {
 pub(crate) struct KeySignals {
     /// True if the program has created the queue as a keyed one.
     pub(crate) are_expected: AtomicBool,
+    /// True if a consumer has `ordered_by_key`.
+    pub(crate) are_ordered_by_consumer: AtomicBool,
+    /// True if a consumer has set no retry policy, until the warning about that.
+    pub(crate) lacks_retry_policy: AtomicBool,
     /// True while the broker has only messages that wait for their keys.
     pub(crate) are_blocking: watch::Sender<bool>,
     /// True while a consumer wants to know about rivals, because it keeps an order by itself.

@@ -65,6 +65,12 @@ impl Prefetch {
 
 impl Default for Prefetch {
     fn default() -> Self {
-        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false, partitions: None, of_single_consumer: None }
+        Self {
+            messages: usize::MAX,
+            bytes: 64 << 20,
+            ordered: false,
+            partitions: None,
+            of_single_consumer: None,
+        }
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct Rules {
     /// The prefetch of a keyed queue with a single active consumer.
     pub(in crate::consumer) fixed_prefetch: Option<usize>,
     pub(crate) order: Order,
+    /// True with `ordered_by_key`, whose order applies only while the broker keeps none.
+    pub(in crate::consumer) has_own_keys: bool,
     pub(crate) per_key: usize,
     pub(crate) is_partitioned: bool,
     /// True if waiting messages are [offered](super::sharing) to other consumers.

@@ -29,6 +29,7 @@ const RULES: Rules = Rules {
     watches_outages: true,
     limits_deliveries: true,
     fixed_prefetch: None,
+    has_own_keys: false,
     routes: 0,
 };
 

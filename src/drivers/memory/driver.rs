@@ -165,7 +165,11 @@ impl BuiltinDriver for MemoryDriver {
             poll_interval: LONGEST_WAIT,
             is_subscriber: self.name != self.queue,
             keys: self.keys.get(),
-            retry_limits: if self.has_single_consumer { RetryLimits::NONE } else { self.shared.facts.retry_limits },
+            retry_limits: if self.has_single_consumer {
+                RetryLimits::NONE
+            } else {
+                self.shared.facts.retry_limits
+            },
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",

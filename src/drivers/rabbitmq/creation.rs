@@ -15,7 +15,7 @@ use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, unsuitable};
 use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Wait;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::HeaderValue;
 use crate::queue::dead_letter_queue;
 use crate::topology::{BindingSpec, ExchangeSpec, QueueSpec};
@@ -38,7 +38,10 @@ impl Client {
 
     /// Creates a queue and its dead-letter queue, or accepts existing ones with other settings.
     pub(super) async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.create_with_dead_letters(self.recovery.with_record(|record| record.own_settings(queue)), |_| Ok(())).await
+        self.create_with_dead_letters(self.recovery.with_record(|record| record.own_settings(queue)), |_| {
+            Ok(())
+        })
+        .await
     }
 
     /// Like [`create_queue`](Self::create_queue), but refuses an existing queue that is known not to keep the order.
@@ -52,7 +55,11 @@ impl Client {
     }
 
     /// `check` can refuse a queue that exists with other settings.
-    async fn create_with_dead_letters(&self, queue: QueueSpec, check: impl FnOnce(&Profile) -> Result<()>) -> Result<()> {
+    async fn create_with_dead_letters(
+        &self,
+        queue: QueueSpec,
+        check: impl FnOnce(&Profile) -> Result<()>,
+    ) -> Result<()> {
         // Once this call has recreated a lost queue, nothing would show that its bindings are missing. But the name of a
         // deleted claim is free, until its own source takes it again.
         if !self.recovery.with_record(|record| record.is_claimed(&queue.name)) {
@@ -71,8 +78,13 @@ impl Client {
     }
 
     /// Returns the facts about an existing queue, unless that is known to have these settings.
-    async fn create_or_inspect(&self, session: &mut Session<'_>, queue: &QueueSpec) -> Result<Option<Profile>> {
-        let declared = session.declare(self.connection_for_quorum_queue(), &Object::Queue(queue.clone())).await;
+    async fn create_or_inspect(
+        &self,
+        session: &mut Session<'_>,
+        queue: &QueueSpec,
+    ) -> Result<Option<Profile>> {
+        let declared =
+            session.declare(self.connection_for_quorum_queue(), &Object::Queue(queue.clone())).await;
         let Err(refusal) = declared.flatten() else { return Ok(None) };
         let refusal = refusal.with_context("queue", &queue.name);
         if !lacks_permission(&refusal) && !is_conflict(&refusal) {

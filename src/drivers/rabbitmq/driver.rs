@@ -204,11 +204,7 @@ impl BuiltinDriver for RabbitDriver {
         };
         SourceFacts {
             // Each stop would delay all prefetched messages.
-            prefetch_time: if setup.profile.delays_requeues() {
-                Duration::ZERO
-            } else {
-                facts.prefetch_time
-            },
+            prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
             looks: !is_subscriber,
             lost_connections: self.client.consuming.lost_connections(),

@@ -270,7 +270,11 @@ impl Planner {
     /// with the messages that are needed at once.
     pub(super) fn first_fixed_limit(&self, demand: Credit, situation: Situation<'_>) -> usize {
         if self.tenure == Tenure::Keyed {
-            return demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX).clamp(1, HIGHEST_PREFETCH);
+            return demand
+                .limits
+                .of_single_consumer
+                .unwrap_or(Prefetch::DEFAULT_MAX)
+                .clamp(1, HIGHEST_PREFETCH);
         }
         let Credit { count, limits } = self.allow(demand, situation);
         let limit = if may_grow(situation.profile, limits) { count } else { largest(limits).max(count) };
@@ -295,7 +299,9 @@ impl Planner {
     /// Lowers a demand to the messages that the source can settle, or requeue in order, in time.
     fn allow(&self, Credit { mut count, mut limits }: Credit, situation: Situation<'_>) -> Credit {
         let Situation { profile, acks, .. } = situation;
-        if let Some(timeout) = self.timeout.filter(|timeout| timeout.applies && !self.sets_own_timeout(profile)) {
+        if let Some(timeout) =
+            self.timeout.filter(|timeout| timeout.applies && !self.sets_own_timeout(profile))
+        {
             // If all messages wait for a key or a retry, only a further one can start.
             let is_blocked = acks.in_use() == 0 && !situation.has_pushed;
             let occupied = if is_blocked { acks.unsettled.len() - acks.held() } else { acks.in_use() };
@@ -392,7 +398,8 @@ impl Planner {
                 limit
             }
             Reason::Shortage { limit } => {
-                self.growth = if is_full { Growth::Sufficient } else { Growth::Due(after(situation.now, PAUSE)) };
+                self.growth =
+                    if is_full { Growth::Sufficient } else { Growth::Due(after(situation.now, PAUSE)) };
                 is_full.then_some(limit)
             }
         }

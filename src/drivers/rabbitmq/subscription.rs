@@ -220,7 +220,11 @@ impl Subscription {
     }
 
     /// Passes the current situation to the planner.
-    pub(super) fn plan<T>(&mut self, profile: &Profile, ask: impl FnOnce(&mut Planner, Situation<'_>) -> T) -> T {
+    pub(super) fn plan<T>(
+        &mut self,
+        profile: &Profile,
+        ask: impl FnOnce(&mut Planner, Situation<'_>) -> T,
+    ) -> T {
         let situation = Situation {
             profile,
             acks: &self.acks,
@@ -356,7 +360,8 @@ impl Subscription {
     /// Returns true if the broker has ended the consumer because of `consumer_timeout`.
     fn has_timed_out(&mut self) -> bool {
         let Some(error) = self.collect() else { return false };
-        Chain(error).to_string().contains(" timed out") || self.is_cancelled && self.reading.cancels_late_consumers
+        Chain(error).to_string().contains(" timed out")
+            || self.is_cancelled && self.reading.cancels_late_consumers
     }
 
     pub(super) fn has_ended(&mut self) -> bool {

@@ -43,7 +43,13 @@ impl RabbitDriver {
         self.set_vigil(None);
         let mut slot = self.lock();
         let planner = slot.next_planner(tenure);
-        *slot = Slot::Open(Box::new(Subscription::new(channel, self.queue.clone(), reading, planner, &self.slot)));
+        *slot = Slot::Open(Box::new(Subscription::new(
+            channel,
+            self.queue.clone(),
+            reading,
+            planner,
+            &self.slot,
+        )));
         Ok(())
     }
 
@@ -139,7 +145,12 @@ impl RabbitDriver {
         if is_named { error } else { error.with_context("queue", &self.queue) }.with_transient(is_transient)
     }
 
-    async fn consume(&self, channel: &Channel, limit: usize, arguments: FieldTable) -> lapin::Result<Consumer> {
+    async fn consume(
+        &self,
+        channel: &Channel,
+        limit: usize,
+        arguments: FieldTable,
+    ) -> lapin::Result<Consumer> {
         channel.basic_qos(limit as u16, BasicQosOptions::default()).await?;
         // An exclusive queue still accepts other consumers of the same connection. A declared one may need an anchor.
         let exclusive = matches!(self.access, Access::Claimed | Access::Subscribed(_));
@@ -247,6 +258,7 @@ impl RabbitDriver {
 
 fn consumer_arguments(priority: i32, has_own_timeout: bool) -> FieldTable {
     let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
-    let timeout = has_own_timeout.then_some(("x-consumer-timeout", AMQPValue::LongLongInt(LONG_CONSUMER_TIMEOUT)));
+    let timeout =
+        has_own_timeout.then_some(("x-consumer-timeout", AMQPValue::LongLongInt(LONG_CONSUMER_TIMEOUT)));
     table(priority.into_iter().chain(timeout))
 }

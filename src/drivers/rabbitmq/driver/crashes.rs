@@ -94,7 +94,8 @@ impl RabbitDriver {
         if has_uncounted && state.suspects_left.is_none() {
             self.take_marker(state).await;
         }
-        let (tenure, is_ordered) = self.on_open(|open| (open.planner.tenure(), open.planner.keeps_order()))?;
+        let (tenure, is_ordered) =
+            self.on_open(|open| (open.planner.tenure(), open.planner.keeps_order()))?;
         let count = fetched.len();
         let mut steps = Vec::with_capacity(count);
         for (mut message, token) in fetched {

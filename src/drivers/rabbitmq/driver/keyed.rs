@@ -58,7 +58,8 @@ impl RabbitDriver {
     /// Warns at a stop that could use up a delivery limit which this user cannot see.
     pub(super) fn warn_about_hidden_limit(&self) {
         let setup = self.setup();
-        let failures = self.lock().open().and_then(|open| open.failures().filter(|_| !open.acks.unsettled.is_empty()));
+        let failures =
+            self.lock().open().and_then(|open| open.failures().filter(|_| !open.acks.unsettled.is_empty()));
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
@@ -73,7 +74,8 @@ impl RabbitDriver {
         let Some(keyed) = &self.keyed else { return };
         for (message, _) in fetched.iter().filter(|(message, _)| message.key().is_some()) {
             let found = priority(message);
-            if found != *keyed.first_priority.get_or_init(|| found) && keyed.priority_warning.set(()).is_ok() {
+            if found != *keyed.first_priority.get_or_init(|| found) && keyed.priority_warning.set(()).is_ok()
+            {
                 tracing::warn!(
                     target: LOG, queue = self.queue, id = message.id(),
                     "the messages of this keyed queue have different priorities, so the broker can reorder them; publish \

@@ -41,7 +41,8 @@ impl RabbitDriver {
     fn next_step(&self, demand: Credit) -> Option<Step> {
         let setup = self.setup();
         self.lock().open().map(|open| {
-            let (step, limits) = open.plan(&setup.profile, |planner, situation| planner.next(demand, situation));
+            let (step, limits) =
+                open.plan(&setup.profile, |planner, situation| planner.next(demand, situation));
             open.pushed.set_limit(limits);
             step
         })
@@ -115,7 +116,8 @@ impl RabbitDriver {
         self.use_up_credit(|open| open.planner.minds_crossing(&setup.profile)).await;
         self.unsubscribe().await?;
         self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
-        let limit = self.on_open(|open| open.planner.next_limit(replacement, &open.acks, SystemClock.now()))?;
+        let limit =
+            self.on_open(|open| open.planner.next_limit(replacement, &open.acks, SystemClock.now()))?;
         self.subscribe(limit).await
     }
 

@@ -17,7 +17,10 @@ impl RabbitDriver {
         let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
         self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
         self.unsubscribe().await?;
-        if !(limits.ordered && was_consuming && self.lock().open().is_some_and(|open| is_among_requeued(open))) {
+        if !(limits.ordered
+            && was_consuming
+            && self.lock().open().is_some_and(|open| is_among_requeued(open)))
+        {
             return Ok(());
         }
         let setup = self.setup();

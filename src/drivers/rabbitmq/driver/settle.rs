@@ -27,7 +27,8 @@ impl RabbitDriver {
             return self.ack(batch.iter().map(|(token, _)| token));
         }
         let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
-        let keeps_order = self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
+        let keeps_order =
+            self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
         if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
     }
 

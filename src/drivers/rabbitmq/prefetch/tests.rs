@@ -47,8 +47,14 @@ impl Channel {
 
     fn ask<T>(&mut self, question: impl FnOnce(&mut Planner, Situation<'_>) -> T) -> T {
         let Self { planner, profile, acks, failures, now, .. } = self;
-        let situation =
-            Situation { profile, acks, has_pushed: false, has_overflow: false, failures: *failures, now: *now };
+        let situation = Situation {
+            profile,
+            acks,
+            has_pushed: false,
+            has_overflow: false,
+            failures: *failures,
+            now: *now,
+        };
         question(planner, situation)
     }
 
@@ -196,7 +202,11 @@ fn from_4_3_on_a_single_active_consumer_of_a_quorum_queue_has_its_own_timeout_an
     }
     assert_eq!(channel.time_out().want(1), 250, "it could never grow again");
 
-    for other in [Channel::shared(), Channel::single(Kind::Classic, [4, 3, 6]), Channel::single(Kind::Quorum, [4, 2, 0])] {
+    for other in [
+        Channel::shared(),
+        Channel::single(Kind::Classic, [4, 3, 6]),
+        Channel::single(Kind::Quorum, [4, 2, 0]),
+    ] {
         assert!(!other.planner.sets_own_timeout(&other.profile));
     }
 }
@@ -276,7 +286,9 @@ fn keyed(version: Version, max_prefetch: Option<usize>) -> Channel {
 #[test]
 fn the_prefetch_of_a_keyed_queue_depends_on_one_setting() {
     for version in [[3, 10, 8], [4, 0, 5], [4, 3, 6]] {
-        for (max_prefetch, expected) in [(None, 2_000), (Some(0), 1), (Some(16), 16), (Some(usize::MAX), 65_535)] {
+        for (max_prefetch, expected) in
+            [(None, 2_000), (Some(0), 1), (Some(16), 16), (Some(usize::MAX), 65_535)]
+        {
             let mut channel = keyed(version, max_prefetch);
             channel.limits = channel.limits.with_messages(3).with_bytes(1);
             assert_eq!(channel.want(100), expected);

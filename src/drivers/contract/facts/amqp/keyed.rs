@@ -48,6 +48,8 @@ pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOn
     if priority(message).is_none() || message.is_copy() || !is_keyed() {
         return Ok(());
     }
-    let text = format!("queue {queue:?} is keyed, and a priority would change the order of a key; remove the priority");
+    let text = format!(
+        "queue {queue:?} is keyed, and a priority would change the order of a key; remove the priority"
+    );
     Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
 }
