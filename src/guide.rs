@@ -101,6 +101,7 @@ pub mod examples {
     example!(on_result, "on_result.rs");
     example!(orders, "orders.rs");
     example!(own_source, "own_source/main.rs");
+    example!(partitions, "partitions.rs");
     example!(pipeline, "pipeline.rs");
     example!(plain_loop, "plain_loop.rs");
     example!(quickstart, "quickstart.rs");

@@ -12,8 +12,8 @@ keyed_tests!(async { MemoryBroker::new().broker() });
 #[tokio::test]
 async fn each_refusal_names_its_fix() {
     let refusals = [
-        ("rabbitmq", "orders", 1, Unsupported, "single active consumer"),
-        ("amqp10", "orders", 1, Unsupported, "`ordered_by`"),
+        ("rabbitmq", "orders", 2, Unsupported, "a limit of 1"),
+        ("amqp10", "orders", 1, Unsupported, "`amqp://`"),
         ("nats", "orders", 1, Unsupported, "PostgreSQL"),
         ("bullmq", "orders", 1, Unsupported, "PostgreSQL"),
         ("sqs", "orders", 1, Unsupported, "`.fifo`"),
@@ -33,5 +33,15 @@ async fn each_refusal_names_its_fix() {
         }
         let calls = u32::from(kind == Unsupported);
         assert_eq!(broker.shared_limit("api", calls, Duration::from_secs(1)).await.unwrap_err().kind(), kind);
+    }
+}
+
+#[tokio::test]
+async fn rabbitmq_converts_no_queue() {
+    let broker = MemoryBroker::new().like("rabbitmq").unwrap().broker();
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    for limit in [Some(1), None] {
+        let error = broker.convert_queue("orders", limit).await.unwrap_err();
+        assert!(error.kind() == Unsupported && error.to_string().contains("`windlass move`"), "{error}");
     }
 }

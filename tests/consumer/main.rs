@@ -29,6 +29,7 @@ mod logger;
 mod logs;
 mod long_retries;
 mod losses;
+mod ordered_queues;
 mod outages;
 mod outbox;
 mod overtaking;

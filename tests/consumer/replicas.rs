@@ -36,10 +36,15 @@ async fn only_a_second_consumer_of_keys_on_a_plain_queue_causes_a_warning() {
 }
 
 #[tokio::test]
-async fn a_consumer_on_kafka_warns_if_it_lacks_its_line() {
-    for (like, has_line, warnings) in
-        [("kafka", false, 1), ("kafka", true, 0), ("postgres", false, 0), ("sqs", false, 0)]
-    {
+async fn a_consumer_on_kafka_or_rabbitmq_warns_if_it_lacks_its_line() {
+    for (like, has_line, warnings) in [
+        ("kafka", false, 1),
+        ("kafka", true, 0),
+        ("rabbitmq", false, 1),
+        ("rabbitmq", true, 0),
+        ("postgres", false, 0),
+        ("sqs", false, 0),
+    ] {
         let logs = Logs::default();
         let _logging = log_to(logs.clone());
         let clock = ControlledClock::new();

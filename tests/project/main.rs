@@ -12,6 +12,7 @@ mod markdown;
 #[allow(dead_code)]
 mod on_result;
 mod orders;
+mod partitions;
 #[cfg(feature = "cli")]
 mod passwords;
 mod precompiled;

@@ -42,6 +42,8 @@ impl<S: Subscriber> Layer<S> for SendWarnings {
 }
 
 /// Runs the consumer for [`check`]. Each binary calls this in its test `mixed::child_that_aborts`.
+///
+/// If the name of the queue starts with `keyed-`, the consumer first calls `create_keyed_queue`.
 pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
     async fn handle(body: Bytes, context: Context) -> Result<(), HandlerError> {
         if context.message().id().starts_with("killer") || body == "killer" {
@@ -57,6 +59,9 @@ pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
     tracing::subscriber::set_global_default(registry().with(SendWarnings)).unwrap();
     let [url, queue, key] = child::arguments().try_into().unwrap();
     let broker = connect(&url).await;
+    if queue.starts_with("keyed-") {
+        broker.create_keyed_queue(&queue, 1).await.unwrap();
+    }
     let mut consumer = QueueConsumer::with_codec(broker.source(&queue).await.unwrap(), Raw, handle);
     if !key.is_empty() {
         consumer = consumer

@@ -36,9 +36,11 @@ macro_rules! keyed_tests {
                 a_higher_limit_frees_the_slot_of_a_waiting_retry: $broker,
                 a_delayed_message_joins_its_key_when_it_is_due: $broker,
                 a_delay_that_ends_without_a_consumer_keeps_its_place: $broker,
+                messages_with_the_same_delay_keep_their_order: $broker,
                 emptying_a_queue_lets_no_message_behind_a_retry_run: $broker,
                 messages_without_a_key_are_not_limited: $broker,
                 unusual_keys_are_distinct_and_keep_their_order: $broker,
+                a_long_number_and_its_text_are_one_key: $broker,
                 the_tools_count_list_and_delete_the_messages_that_wait_for_their_key: $broker,
                 a_move_keeps_the_keys_and_their_order: $broker,
                 creating_never_converts: $broker,
@@ -214,6 +216,19 @@ pub async fn a_delay_that_ends_without_a_consumer_keeps_its_place(broker: &Broke
     assert_eq!(trial.counts().await, [0, 0, 0]);
 }
 
+pub async fn messages_with_the_same_delay_keep_their_order(broker: &Broker) {
+    let trial = Trial::new(broker, Some(1)).await;
+    for number in 0..300 {
+        let message = Message::new("").with_id(number.to_string()).with_key("a");
+        broker.publish_after(&trial.queue, message, Duration::from_millis(200)).await.unwrap();
+    }
+    for number in 0..300 {
+        let Delivery { message, receipt } = receive(&trial.source).await;
+        assert_eq!(message.id(), number.to_string());
+        trial.ack(receipt).await;
+    }
+}
+
 pub async fn emptying_a_queue_lets_no_message_behind_a_retry_run(broker: &Broker) {
     let trial = Trial::new(broker, Some(1)).await;
     trial.publish(&["a1", "a2", "a3"]).await;
@@ -254,6 +269,22 @@ pub async fn unusual_keys_are_distinct_and_keep_their_order(broker: &Broker) {
                 Message::new("").with_id(id).with_header("windlass-key", key).with_header("other", "\0");
             broker.publish(&trial.queue, message).await.unwrap();
         }
+        held.extend(trial.expect(["first"]).await);
+    }
+    for receipt in held {
+        trial.ack(receipt).await;
+        trial.drain(&["second"]).await;
+    }
+}
+
+pub async fn a_long_number_and_its_text_are_one_key(broker: &Broker) {
+    let trial = Trial::new(broker, Some(1)).await;
+    let mut held = Vec::new();
+    // The first two are equal as floating-point numbers.
+    for number in [1_234_567_890_123_456_789, 1_234_567_890_123_456_790, (1 << 53) + 1, i64::MIN] {
+        let first = Message::new("").with_id("first").with_header("windlass-key", number);
+        broker.publish(&trial.queue, first).await.unwrap();
+        broker.publish(&trial.queue, Message::new("").with_id("second").with_key(number)).await.unwrap();
         held.extend(trial.expect(["first"]).await);
     }
     for receipt in held {

@@ -1,10 +1,12 @@
 //! The replica drill: three processes consume two queues, while they are scaled, deployed, killed, frozen and poisoned.
 
+mod calls;
 mod fault;
 mod figures;
 mod fleet;
 mod journal;
 mod keys;
+mod partitions;
 mod replica;
 mod rivals;
 mod service;

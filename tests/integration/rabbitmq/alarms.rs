@@ -10,7 +10,7 @@ use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::foreign::{ALL, Foreign};
-use crate::support::rabbit::{Node, Options};
+use crate::support::rabbit::{Node, Options, Series};
 use crate::support::until;
 
 const MESSAGES: usize = 3_000;
@@ -43,7 +43,9 @@ async fn drain(queue: &Foreign<'_>) {
 async fn retries_that_the_broker_cannot_store_wait_in_the_process_and_hold_up_nothing() {
     let (node, mut queues) = (Node::start(Options::new()).await, Vec::new());
     for (name, is_single) in [("limit", false), ("memory", false), ("disk", true)] {
-        let arguments = json!({"x-queue-type": "quorum", "x-single-active-consumer": is_single});
+        // From RabbitMQ 4.3 on, only a classic queue lets a single active consumer raise its prefetch.
+        let kind = if is_single && node.series() >= Series(4, 3) { "classic" } else { "quorum" };
+        let arguments = json!({"x-queue-type": kind, "x-single-active-consumer": is_single});
         let queue = Foreign::on(&node, name, arguments).await;
         queue.fill(0..MESSAGES, 10).await;
         queues.push(queue);

@@ -21,6 +21,7 @@ mod existing;
 mod expiration;
 mod faults;
 mod foreign;
+mod keyed;
 mod ledger;
 mod messages;
 mod mixed;

@@ -70,7 +70,7 @@ async fn a_killer_that_must_not_be_copied_is_isolated_and_named() {
 }
 
 /// Runs a consumer until it crashes. Returns the id of the suspect that it has named.
-async fn crash_once(url: &str, queue: &str) -> Option<String> {
+pub(crate) async fn crash_once(url: &str, queue: &str) -> Option<String> {
     let mut child = Child::start("mixed::child_that_aborts", &[url, queue, ""]);
     let mut suspect = None;
     while let Some(line) = child.receive().await {

@@ -12,9 +12,9 @@ use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw as RawCodec;
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::foreign::{ALL, Foreign, NO_CONFIGURE};
+use crate::foreign::{ALL, Foreign, Handled, NO_CONFIGURE};
 use crate::support::rabbit::{Node, Options, Series};
-use crate::support::{Logs, log_to, receive, until};
+use crate::support::{Direction, Logs, Proxy, log_to, receive, until, until_some};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -23,6 +23,11 @@ async fn impatient_node() -> Node {
         Node::start(Options::new().config(format!("consumer_timeout = {}", TIMEOUT.as_millis()))).await;
     node.check_timeouts_often().await;
     node
+}
+
+/// Returns true if a single active consumer of this type of queue sets its own timeout, and never hands over.
+fn has_own_timeout(node: &Node, kind: &str) -> bool {
+    kind == "quorum" && node.series() >= Series(4, 3)
 }
 
 async fn single<'a>(node: &'a Node, name: &str, kind: &str) -> Foreign<'a> {
@@ -96,7 +101,8 @@ async fn messages_that_wait_for_their_key_time_out_only_once() {
     });
     let consumer = consumer.max_concurrent(32).ordered_by(|_| Some("key")).start().unwrap();
     until("three timeouts could have passed", async || consumer.stats().acked >= 60).await;
-    assert_eq!(logs.count("has taken back unsettled messages"), 1, "{}", logs.text());
+    let timeouts = usize::from(!has_own_timeout(&node, "quorum"));
+    assert_eq!(logs.count("has taken back unsettled messages"), timeouts, "{}", logs.text());
     consumer.stop().await;
 }
 
@@ -141,6 +147,9 @@ async fn handlers_that_hang_beyond_the_timeout_do_not_hold_up_later_messages() {
         ["quorum", "classic"].into_iter().filter(|kind| *kind == "quorum" || node.series() < Series(4, 3))
     {
         for (is_single, is_ordered) in [(false, false), (false, true), (true, false), (true, true)] {
+            if is_single && has_own_timeout(&node, kind) {
+                continue;
+            }
             let name = format!("hung-{kind}-single-{is_single}-ordered-{is_ordered}");
             let arguments = json!({"x-queue-type": kind, "x-single-active-consumer": is_single});
             cases.push(publish_behind_hung_handlers(Foreign::on(&node, &name, arguments).await, is_ordered));
@@ -149,10 +158,117 @@ async fn handlers_that_hang_beyond_the_timeout_do_not_hold_up_later_messages() {
     join_all(cases).await;
 }
 
+/// Lets one handler hang for six timeouts, without a look at its token, and only then publishes healthy messages.
+async fn publish_behind_deaf_handler(queue: Foreign<'_>, is_ordered: bool) {
+    let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let mut consumer = QueueConsumer::with_codec(source, RawCodec, async |_: Bytes, context: Context| {
+        if context.message().id() == "0" {
+            std::future::pending::<()>().await;
+        }
+        Ok::<_, HandlerError>(())
+    });
+    if is_ordered {
+        consumer = consumer.ordered_by(|message| Some(message.id().to_owned()));
+    }
+    let consumer = consumer.max_concurrent(4).drain_timeout(Duration::ZERO).start().unwrap();
+    queue.fill(0..1, 10).await;
+    SystemClock.sleep(Duration::from_secs(12)).await; // the input: the time for which the handler hangs
+    queue.fill(1..51, 10).await;
+    until("the healthy messages are handled", async || {
+        assert_eq!(
+            consumer.stats().dead_lettered,
+            0,
+            "{}: healthy messages wait for the hung one",
+            queue.name
+        );
+        consumer.stats().acked >= 50
+    })
+    .await;
+    assert!(queue.raw.count(&format!("{}.dlq", queue.name)).await.is_none(), "{}", queue.name);
+    consumer.stop().await;
+}
+
+#[tokio::test]
+async fn a_handler_that_ignores_its_token_does_not_hold_up_later_messages() {
+    let node = Node::start(Options::new().config("consumer_timeout = 2000")).await;
+    node.check_timeouts_often().await;
+    let mut cases = Vec::new();
+    for (is_single, is_ordered) in [(false, false), (false, true), (true, false), (true, true)] {
+        let name = format!("deaf-single-{is_single}-ordered-{is_ordered}");
+        let arguments = json!({
+            "x-queue-type": "quorum",
+            "x-consumer-timeout": 2_000,
+            "x-delivery-limit": 1_000,
+            "x-single-active-consumer": is_single,
+        });
+        cases.push(publish_behind_deaf_handler(Foreign::on(&node, &name, arguments).await, is_ordered));
+    }
+    join_all(cases).await;
+}
+
+#[tokio::test]
+async fn a_single_active_consumer_of_a_quorum_queue_takes_its_full_prefetch_without_a_priority() {
+    let node = Node::shared().await;
+    if !has_own_timeout(node, "quorum") {
+        return crate::support::skip("a consumer cannot set its timeout");
+    }
+    for (name, permissions) in [("full", ALL), ("full-restricted", NO_CONFIGURE)] {
+        let queue = single(node, name, "quorum").await;
+        queue.fill(0..1_000, 10).await;
+        let source = queue.connect(permissions).await.source(name).await.unwrap();
+        receive(&source).await;
+        queue.until_counts(750, 1).await;
+        let path = node.api_path("queues", name);
+        let consumers = until_some("the API shows the consumer", async || {
+            node.management().try_get(&path).await?["consumer_details"]
+                .as_array()
+                .filter(|all| !all.is_empty())
+                .cloned()
+        });
+        let consumers = consumers.await;
+        let arguments = &consumers[0]["arguments"];
+        assert!(
+            arguments["x-consumer-timeout"].as_u64() > Some(1 << 32) && arguments["x-priority"].is_null(),
+            "{arguments}"
+        );
+    }
+}
+
+/// Cuts the connection of a source after `bytes`, while the source asks for more messages.
+async fn cut_while_the_prefetch_grows(node: &Node, bytes: u64) {
+    let queue = single(node, &format!("cut-{bytes}"), "quorum").await;
+    queue.fill(0..100, 10).await;
+    let proxy = Proxy::start(node.amqp_port());
+    let broker = windlass::open(&node.uri_at(proxy.port())).await.unwrap();
+    let source = broker.source(&queue.name).await.unwrap();
+    receive(&source).await;
+    proxy.refuse(true).await;
+    proxy.cut_after(bytes, Direction::ToBroker);
+    for _ in 0..20 {
+        if source.receive().await.is_err() {
+            break;
+        }
+    }
+    proxy.cut().await;
+    let handled = Handled::default();
+    let _next = handled.consume(queue.connect(ALL).await.source(&queue.name).await.unwrap());
+    handled.until(100).await;
+}
+
+#[tokio::test]
+async fn a_queue_goes_on_if_the_connection_of_its_single_active_consumer_is_cut_while_the_prefetch_grows() {
+    let node = Node::shared().await;
+    // A cancel has more than 40 bytes, so one cut falls between the start of a successor and the end of its predecessor.
+    join_all((0..=240).step_by(40).map(|bytes| cut_while_the_prefetch_grows(node, bytes))).await;
+}
+
 #[tokio::test]
 async fn a_single_active_consumer_prefetches_more_only_when_it_needs_more() {
     let node = Node::shared().await;
-    for kind in ["quorum", "classic"].into_iter().filter(|_| node.series() >= Series(4, 0)) {
+    for kind in ["quorum", "classic"]
+        .into_iter()
+        .filter(|kind| node.series() >= Series(4, 0) && !has_own_timeout(node, kind))
+    {
         let queue = single(node, &format!("growing-{kind}"), kind).await;
         queue.fill(0..1_000, 10).await;
         let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();

@@ -20,6 +20,8 @@ pub(super) struct Site {
     pub(super) url: String,
     /// False if the broker cannot tell a crash from a postponement, so that a poison message stays in its queue.
     pub(super) counts_crashes: bool,
+    /// True if the first queue exists with settings that `create_keyed_queue` would refuse.
+    pub(super) has_own_queue: bool,
     host: Host,
 }
 
@@ -36,7 +38,7 @@ fn with_parameters(url: &str, parameters: &str) -> String {
 impl Site {
     fn with_leases(url: &str, host: Host) -> Self {
         let url = with_parameters(url, &format!("lease_ms={}", LEASE.as_millis()));
-        Self { url, counts_crashes: true, host }
+        Self { url, counts_crashes: true, has_own_queue: false, host }
     }
 
     /// Starts a server. `PORT` in the URL stands for its port.
@@ -53,7 +55,7 @@ impl Site {
         let node = Node::attach(&locator, Uuid::new_v4().simple().to_string());
         node.management().put_vhost(node.vhost()).await;
         let url = node.uri().replacen("amqp", scheme, 1);
-        Self { url, counts_crashes: true, host: Host::SharedNode }
+        Self { url, counts_crashes: true, has_own_queue: false, host: Host::SharedNode }
     }
 
     pub(super) async fn amqp10() -> Self {
@@ -82,7 +84,7 @@ impl Site {
         arguments.insert("x-delivery-limit".into(), 1_000_i64.into());
         raw.declare(QUEUES[0], QueueType::Quorum, arguments).await;
         raw.close().await;
-        site
+        Self { has_own_queue: true, ..site }
     }
 
     pub(super) async fn single_active_amqp10() -> Self {
@@ -97,7 +99,12 @@ impl Site {
         }
         let url =
             with_parameters(&kafka.url("replicas"), "session.timeout.ms=3000&heartbeat.interval.ms=500");
-        Self { url, counts_crashes: true, host: Host::Private { _server: kafka.server } }
+        Self {
+            url,
+            counts_crashes: true,
+            has_own_queue: false,
+            host: Host::Private { _server: kafka.server },
+        }
     }
 
     pub(super) async fn nats() -> Self {

@@ -1,0 +1,263 @@
+//! Consumers of queues that keep the order of each key: their warnings, their prefetch, and the imitation of RabbitMQ.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use windlass::codec::Raw;
+use windlass::consumer::{RetryPolicy, StallReason};
+use windlass::handler::Forward;
+use windlass::topology::{QueueSpec, Topology};
+use windlass::{Broker, ConsumerHandle, Context, ErrorKind, HandlerError, Message, Queue, QueueConsumer};
+
+use crate::bench::secs;
+use crate::workload::{HOUR, MINUTE, Workload, down, endless, stall};
+
+const STORED: [&str; 3] = ["postgres", "sqlite", "redis"];
+const NO_POLICY: &str = "set a `retry_policy`";
+const NO_KEYS: &str = "`Forward::send_with_key`";
+
+/// Returns a workload whose queue is keyed, and the broker that has made it so.
+async fn keyed(like: &str, max_per_key: usize) -> (Workload, Broker) {
+    let work = Workload::like(like);
+    let broker = work.memory.broker();
+    broker.create_keyed_queue("work", max_per_key).await.unwrap();
+    (work, broker)
+}
+
+/// Takes as many seconds as its payload says.
+async fn job(seconds: u64, context: Context) -> Result<(), HandlerError> {
+    context.clock().sleep(secs(seconds)).await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_ordered_queue_warns_once_if_a_pipeline_drops_the_key() {
+    const WORK: Queue<u64> = Queue::new("work");
+    for like in ["postgres", "sqlite", "redis", "kafka", "rabbitmq"] {
+        for has_key in [false, true] {
+            let (work, broker) = keyed(like, 1).await;
+            broker.create_keyed_queue("first", 1).await.unwrap();
+            let forward = move |number: u64, _: Context| async move {
+                let forward = Forward::new();
+                Ok::<_, HandlerError>(match has_key {
+                    true => forward.send_with_key(&WORK, &0, number % 10),
+                    false => forward.send(&WORK, &0),
+                })
+            };
+            let first = QueueConsumer::new(
+                broker.source("first").await.unwrap(),
+                Forward::with(broker.clone(), forward),
+            );
+            let _first = first.ordered_by_key().retry_policy(endless()).start().unwrap();
+            let second = QueueConsumer::new(broker.source("work").await.unwrap(), job).max_concurrent(16);
+            let _second = second.ordered_by_key().retry_policy(endless()).start().unwrap();
+            for number in 0..200 {
+                broker
+                    .publish("first", Message::new(number.to_string()).with_key(number % 10))
+                    .await
+                    .unwrap();
+            }
+            work.clock.advance(MINUTE).await;
+            assert_eq!(work.queue.acked(), 200);
+            let warnings = work.warnings();
+            assert_eq!(warnings.len(), usize::from(!has_key), "{like}: {warnings:?}");
+            assert!(warnings.iter().all(|line| line.contains(NO_KEYS) && line.contains(r#"queue="work""#)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn messages_without_a_key_cause_no_warning_beside_others_or_with_a_higher_limit() {
+    for (max_per_key, with_key) in [(1, 1), (8, 0)] {
+        let (work, _) = keyed("postgres", max_per_key).await;
+        work.publish(9);
+        work.publish_with_key("a", with_key);
+        work.publish(100);
+        let _consumer = work.consumer(|_| Ok(())).retry_policy(endless()).start().unwrap();
+        work.clock.advance(MINUTE).await;
+        assert_eq!(work.warnings(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_warns_about_missing_keys_too() {
+    let (work, _) = keyed("redis", 1).await;
+    work.publish(20);
+    let mut deliveries = work.queue.source().deliveries();
+    for _ in 0..20 {
+        deliveries.try_next().await.unwrap().unwrap().ack().await.unwrap();
+    }
+    assert_eq!(work.warnings_with(NO_KEYS).len(), 1);
+}
+
+#[tokio::test]
+async fn default_retries_on_an_ordered_queue_stay_as_they_are_and_get_one_warning_at_the_start() {
+    for like in ["postgres", "sqlite", "redis", "kafka", "rabbitmq"] {
+        let (work, _) = keyed(like, 1).await;
+        let consumer = work.consumer(|call| if call.at < secs(20) { down() } else { Ok(()) });
+        let _consumer = consumer.ordered_by_key().start().unwrap();
+        work.clock.advance(Duration::from_millis(1)).await;
+        assert_eq!(work.warnings_with(NO_POLICY).len(), 1, "{like}");
+
+        (0..10).for_each(|key| work.publish_with_key(&key.to_string(), 5));
+        work.clock.advance(HOUR).await;
+        assert_eq!(work.warnings_with(NO_POLICY).len(), 1, "{like}");
+        if STORED.contains(&like) {
+            assert!(work.queue.dead_letters().len() >= 10, "{like}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_an_ordered_queue_without_a_chosen_retry_policy_gets_that_warning() {
+    for (max_per_key, has_policy, warnings) in
+        [(Some(1), false, 1), (Some(1), true, 0), (Some(8), false, 0), (None, false, 0)]
+    {
+        let work = Workload::like("postgres");
+        work.memory.broker().convert_queue("work", max_per_key).await.unwrap();
+        let consumer = work.consumer(|_| Ok(()));
+        let consumer = if has_policy { consumer.retry_policy(RetryPolicy::default()) } else { consumer };
+        let _consumer = consumer.start().unwrap();
+        work.clock.advance(MINUTE).await;
+        assert_eq!(work.warnings_with(NO_POLICY).len(), warnings, "{max_per_key:?}");
+    }
+}
+
+async fn start_replica(broker: &Broker) -> ConsumerHandle {
+    let consumer = QueueConsumer::new(broker.source("work").await.unwrap(), job);
+    consumer.max_concurrent(4).ordered_by_key().retry_policy(endless()).start().unwrap()
+}
+
+#[tokio::test]
+async fn ordered_by_key_keeps_no_keys_in_a_busy_replica_while_the_broker_keeps_the_order() {
+    for (like, is_converted) in STORED.into_iter().flat_map(|like| [(like, false), (like, true)]) {
+        let work = Workload::like(like);
+        let broker = work.memory.broker();
+        broker.convert_queue("work", (!is_converted).then_some(1)).await.unwrap();
+        let _busy = start_replica(&broker).await;
+        work.queue.publish(Message::new("0").with_key("first"));
+        work.clock.advance(secs(1)).await;
+        broker.convert_queue("work", Some(1)).await.unwrap();
+
+        for (key, seconds) in [[0; 2_000].as_slice(), &[600; 4], &[0; 300]].concat().into_iter().enumerate() {
+            work.queue.publish(Message::new(seconds.to_string()).with_key(key));
+        }
+        work.clock.advance(Duration::from_millis(1)).await;
+        assert!(
+            work.queue.acked() == 2_001 && work.queue.messages().len() < 300,
+            "{like}: the replica has prefetched"
+        );
+        let _idle = [start_replica(&broker).await, start_replica(&broker).await];
+        work.clock.advance(secs(2)).await;
+        assert_eq!(work.queue.acked(), 2_301, "{like}, converted: {is_converted}");
+    }
+}
+
+#[tokio::test]
+async fn ordered_by_key_keeps_the_order_again_after_a_conversion_to_a_plain_queue() {
+    let (work, broker) = keyed("postgres", 1).await;
+    let next = Arc::new(AtomicU32::new(0));
+    let expected = Arc::clone(&next);
+    let consumer = work.slow_consumer(secs(1), move |call| {
+        assert_eq!(call.number, expected.load(Relaxed));
+        if call.attempt == 1 {
+            return down();
+        }
+        expected.fetch_add(1, Relaxed);
+        Ok(())
+    });
+    let _consumer = consumer.max_concurrent(4).ordered_by_key().retry_policy(endless()).start().unwrap();
+    for limit in [Some(1), None, Some(1)] {
+        broker.convert_queue("work", limit).await.unwrap();
+        work.publish_with_key("a", 10);
+        work.clock.advance(MINUTE).await;
+    }
+    assert_eq!((next.load(Relaxed), work.calls()), (30, 60));
+}
+
+#[tokio::test]
+async fn ordered_by_key_warns_once_on_a_higher_limit() {
+    for like in STORED {
+        let (work, broker) = keyed(like, 8).await;
+        (0..20).for_each(|_| work.queue.publish(Message::new("1").with_key("a")));
+        let _replica = start_replica(&broker).await;
+        work.clock.advance(MINUTE).await;
+        let warnings = work.warnings();
+        assert!(matches!(&warnings[..], [line] if line.contains("max_per_key=8")), "{like}: {warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn on_rabbitmq_one_replica_runs_the_keys_concurrently_while_the_others_stand_by() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    let mut replicas = Vec::new();
+    for _ in 0..3 {
+        replicas.push(start_replica(&broker).await);
+        work.clock.advance(secs(1)).await;
+    }
+    (0..80).for_each(|number| work.queue.publish(Message::new("1").with_key(number % 4)));
+    work.clock.advance(Duration::from_millis(9_500)).await;
+    tokio::join!(replicas[0].stop(), work.clock.advance(MINUTE));
+    assert_eq!(Vec::from_iter(replicas.iter().map(|replica| replica.stats().acked)), [40, 40, 0]);
+    assert_eq!(work.warnings(), [""; 0]);
+}
+
+#[tokio::test]
+async fn on_rabbitmq_a_blocked_key_lets_others_pass_up_to_max_prefetch_and_is_then_reported() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    let handle =
+        async |_: Bytes, context: Context| if context.message().id() == "0" { down() } else { Ok(()) };
+    let consumer =
+        QueueConsumer::with_codec(broker.source("work").await.unwrap(), Raw, handle).ordered_by_key();
+    let consumer = consumer.max_prefetch(100).max_prefetch_bytes(1).retry_policy(endless()).start().unwrap();
+    for (waiting, acked) in [(99, 5), (10, 5)] {
+        work.publish_with_key("blocked", waiting);
+        work.publish_with_key("other", 5);
+        work.clock.advance(3 * HOUR).await;
+        assert_eq!((work.queue.acked(), consumer.stats().requeued), (acked, 0));
+    }
+    let stall = stall(&consumer).unwrap();
+    assert!(
+        stall.reason == StallReason::KeysBusy && stall.detail.contains(r#"the key "blocked""#),
+        "{stall:?}"
+    );
+}
+
+#[tokio::test]
+async fn on_rabbitmq_neither_a_consumer_nor_a_stream_dead_letters_a_message_for_its_deploys() {
+    for is_stream in [false, true] {
+        let (work, broker) = keyed("rabbitmq", 1).await;
+        work.queue.publish(Message::new("0").with_key("a"));
+        for _ in 0..30 {
+            let source = broker.source("work").await.unwrap();
+            let _held = source.receive().await.unwrap();
+            work.queue.cut_connections();
+            source.close().await.unwrap();
+        }
+        if is_stream {
+            let mut deliveries = broker.source("work").await.unwrap().deliveries();
+            deliveries.try_next().await.unwrap().unwrap().ack().await.unwrap();
+        } else {
+            let _replica = start_replica(&broker).await;
+            work.clock.advance(MINUTE).await;
+        }
+        assert_eq!((work.queue.acked(), work.queue.dead_letters().len()), (1, 0));
+        assert_eq!(work.warnings_with("`WINDLASS_POISON_IDS`").len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn the_imitation_of_rabbitmq_refuses_a_queue_that_would_not_keep_the_order() {
+    let work = Workload::like("rabbitmq");
+    let broker = work.memory.broker();
+    broker.create_queue("plain").await.unwrap();
+    let single = QueueSpec::quorum("single").argument("x-single-active-consumer", true);
+    broker.declare(&Topology::new().queue(single)).await.unwrap();
+    for (queue, cause) in [("plain", "no single active consumer"), ("single", "`x-delivery-limit`")] {
+        let error = broker.create_keyed_queue(queue, 1).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(cause), "{error}");
+    }
+}
