@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use windlass::backoff::Backoff;
-use windlass::consumer::RetryPolicy;
+use windlass::consumer::{RetryPolicy, Status};
 use windlass::handler::{Handler, WithState};
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, Queue, QueueConsumer};
 
@@ -30,6 +30,12 @@ const ROUND: Duration = Duration::from_secs(1);
 pub(crate) struct Entry {
     pub(crate) account: u32,
     pub(crate) sequence: u64,
+}
+
+struct Partition {
+    consumer: ConsumerHandle,
+    /// The number of its acks at the last round.
+    acked: u64,
 }
 
 /// The time of each replica's last announcement.
@@ -58,17 +64,18 @@ pub(crate) async fn serve(
     let replicas = Replicas::default();
     let listener = WithState::new(Arc::clone(&replicas), note_replica);
     let listener = QueueConsumer::new(broker.subscribe(REPLICAS).await?, listener).start()?;
-    let announcement = Message::new("null");
-    let mut consumers = BTreeMap::new();
+    let announcement = Message::new("null"); // its random id stands for this replica
+    let mut partitions = BTreeMap::new();
     let mut shutdown = std::pin::pin!(shutdown);
     while windlass::clock::within(&*broker.clock(), ROUND, &mut shutdown).await.is_none() {
-        give_up_surplus(&mut consumers, count_replicas(&replicas, broker.clock().now())).await;
-        let joined = join_missing(broker, &handler, &mut consumers).await;
+        give_up_surplus(&mut partitions, count_replicas(&replicas, broker.clock().now())).await;
+        let joined = join_missing(broker, &handler, &mut partitions).await;
         if let Err(error) = joined.and(broker.broadcast(REPLICAS, announcement.clone()).await) {
             eprintln!("trying again: {error}");
         }
     }
-    join_all(consumers.values().chain([&listener]).map(ConsumerHandle::stop)).await;
+    let consumers = partitions.values().map(|partition| &partition.consumer);
+    join_all(consumers.chain([&listener]).map(ConsumerHandle::stop)).await;
     Ok(())
 }
 
@@ -85,24 +92,28 @@ fn count_replicas(replicas: &Replicas, now: Instant) -> u32 {
 }
 
 /// Stops the consumers of some partitions, which pass to the next replicas in line.
-async fn give_up_surplus(consumers: &mut BTreeMap<u32, ConsumerHandle>, replicas: u32) {
-    // A consumer that stands by gets no message.
-    let owned =
-        consumers.iter().filter(|(_, consumer)| consumer.in_flight() > 0 || consumer.stats().acked > 0);
-    let surplus: Vec<u32> =
-        owned.map(|(number, _)| *number).skip(PARTITIONS.div_ceil(replicas) as usize).collect();
-    let leaving: Vec<_> = surplus.iter().filter_map(|number| consumers.remove(number)).collect();
-    join_all(leaving.iter().map(ConsumerHandle::stop)).await;
+async fn give_up_surplus(partitions: &mut BTreeMap<u32, Partition>, replicas: u32) {
+    let mut active = Vec::new();
+    for (number, Partition { consumer, acked }) in partitions.iter_mut() {
+        // A consumer that stands by gets no message.
+        let acked_before = std::mem::replace(acked, consumer.stats().acked);
+        if *acked > acked_before || consumer.in_flight() > 0 {
+            active.push(*number);
+        }
+    }
+    let surplus = active.iter().skip(PARTITIONS.div_ceil(replicas) as usize);
+    let leaving = Vec::from_iter(surplus.filter_map(|number| partitions.remove(number)));
+    join_all(leaving.iter().map(|partition| partition.consumer.stop())).await;
 }
 
 /// Starts a consumer for each partition that has none. It is last in line.
 async fn join_missing(
     broker: &Broker,
     handler: &(impl Handler<Entry> + Clone),
-    consumers: &mut BTreeMap<u32, ConsumerHandle>,
+    partitions: &mut BTreeMap<u32, Partition>,
 ) -> windlass::Result<()> {
-    consumers.retain(|_, consumer| consumer.status() != windlass::consumer::Status::Stopped);
-    for number in Vec::from_iter((0..PARTITIONS).filter(|number| !consumers.contains_key(number))) {
+    partitions.retain(|_, partition| partition.consumer.status() != Status::Stopped);
+    for number in Vec::from_iter((0..PARTITIONS).filter(|number| !partitions.contains_key(number))) {
         let consumer = QueueConsumer::open(broker, &ENTRIES.numbered(number), handler.clone())
             .await?
             .max_concurrent(4)
@@ -110,7 +121,7 @@ async fn join_missing(
             .ordered_by_key()
             .timeout(Duration::from_secs(30))
             .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX));
-        consumers.insert(number, consumer.start()?);
+        partitions.insert(number, Partition { consumer: consumer.start()?, acked: 0 });
     }
     Ok(())
 }

@@ -151,7 +151,7 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
             queue = &*control.queue,
             max_per_key,
             "the queue allows several messages of a key at once, so `ordered_by_key` keeps no order, and only lowers that limit \
-             to one in each process; remove it, or convert the queue to a limit of 1"
+             to one in each process; convert the queue to a limit of 1, or remove that line"
         );
     }
 }

@@ -119,7 +119,7 @@ impl Settings {
         let mut rules = self.rules();
         if let Some(Internals { keys, .. }) = innermost(&*self.source).internals() {
             keys.watches_rivals.store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
-            keys.are_ordered_by_consumer.store(rules.has_own_keys, Ordering::Relaxed);
+            keys.is_ordered_by_key.store(rules.is_ordered_by_key, Ordering::Relaxed);
             keys.lacks_retry_policy.store(self.retry_policy.is_none(), Ordering::Relaxed);
         }
         if !self.source.set_prefetch(prefetch(rules)) {
@@ -143,6 +143,15 @@ impl Settings {
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
+        if let Some(max_prefetch) =
+            rules.fixed_prefetch.filter(|limit| *limit < rules.concurrency * rules.batch_size)
+        {
+            tracing::warn!(
+                target: LOG, queue, max_prefetch,
+                "on this keyed queue, `max_prefetch` also counts the messages that run, so it leaves workers or batches \
+                 unfilled; raise it in all replicas"
+            );
+        }
         check_retries(&*control.source, &control.retry_policy);
         if rules.order == Order::ByKeyThroughRetries {
             check_retries_in_place(&*control.source, &control.retry_policy);
@@ -219,7 +228,7 @@ impl Settings {
                 (_, false) => Order::ByKey,
                 (_, true) => Order::ByKeyThroughRetries,
             },
-            has_own_keys: matches!(self.ordered_by, Some(KeyOf::Own)),
+            is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
             per_key,
             is_partitioned: capabilities.partitioned,
             // With one turn for each key, another consumer would break the order. A partition has only one consumer.

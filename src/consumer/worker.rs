@@ -175,7 +175,7 @@ impl Worker<'_> {
                 self.batch
                     .drain(..)
                     .for_each(|in_flight| decision::admit(self.control, in_flight, state, now));
-                if self.control.rules.has_own_keys {
+                if self.control.rules.is_ordered_by_key {
                     follow_queue(self.control, state);
                 }
             }

@@ -21,7 +21,6 @@ use self::history::{EXCHANGE, ROUTING_KEY};
 pub(crate) use self::properties::{caveats, expiration_millis, publish_time, withheld_headers};
 pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 pub(crate) use self::wait::Wait;
-pub(crate) use crate::drivers::contract::facts::amqp::DELIVERY_LIMIT;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::queue::dead_letter_queue;

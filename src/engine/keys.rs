@@ -71,9 +71,9 @@ impl<D: Driver> Shared<D> {
                  consumer with `ordered_by_key`"
             );
         }
-        let wants_order =
-            self.keys.are_expected.load(Relaxed) || self.keys.are_ordered_by_consumer.load(Relaxed);
-        if facts.keeps_order() || !is_keyed && wants_order {
+        let is_ordered_by_key = self.keys.is_ordered_by_key.load(Relaxed);
+        state.keys.is_left_to_broker = is_ordered_by_key && facts.keeps_order();
+        if facts.keeps_order() || !is_keyed && (is_ordered_by_key || self.keys.are_expected.load(Relaxed)) {
             self.check_ordered_queue(state, fetched);
         }
     }
@@ -88,8 +88,10 @@ impl<D: Driver> Shared<D> {
                  the later ones of its key run without it; set a `retry_policy` (see `docs/keyed_queues.md`)"
             );
         }
-        // A tool only passes the messages on.
-        if state.crashes.is_wanted && fetched.iter().any(|(message, _)| state.keys.lacks_keys(message)) {
+        // A tool only passes the messages on, and `ordered_by` has its own keys.
+        let has_other_keys = state.budget.limits.ordered && !self.keys.is_ordered_by_key.load(Relaxed);
+        let needs_keys = state.crashes.is_wanted && !has_other_keys;
+        if needs_keys && fetched.iter().any(|(message, _)| state.keys.lacks_keys(message)) {
             tracing::warn!(
                 target: LOG, queue,
                 "none of the first {MOST_KEYLESS} messages of this ordered queue has a key, so they run in any order; publish \

@@ -198,7 +198,7 @@ impl<T> State<T> {
 
     /// Returns true if more messages wait than are in flight, and a requeue would break no order.
     pub(super) fn has_surplus(&self) -> bool {
-        self.receivers.have_overlapped
+        (self.receivers.have_overlapped || self.keys.is_left_to_broker)
             && !self.budget.limits.ordered
             && self.buffer.ready() > self.buffer.in_flight().max(1)
     }

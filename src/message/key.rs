@@ -62,6 +62,15 @@ impl Message {
         self.first_header(ORDER_KEYS).or_else(|| self.first_header(Self::DESTINATIONS)).is_some()
     }
 
+    /// Returns the AMQP priority, by which RabbitMQ lets this message overtake others of its key.
+    pub(crate) fn priority(&self) -> Option<u8> {
+        #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+        if let Some(properties) = self.metadata::<super::amqp::Properties>() {
+            return properties.priority;
+        }
+        None
+    }
+
     fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
         names.into_iter().find_map(|name| self.headers().get(name)?.to_text())
     }

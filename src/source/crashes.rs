@@ -119,7 +119,7 @@ pub(crate) fn announce(
     let id = &*message.stable_id();
     match suspicion {
         Suspicion::Crashes(_) if !limits_deliveries => tracing::warn!(
-            target: LOG, queue, id, unsettled_deliveries = message.unsettled_deliveries(),
+            target: LOG, queue, id,
             "a message may be killing the process, or has only waited through many restarts, and is delivered alone; if the \
              process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
         ),

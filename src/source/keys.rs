@@ -46,7 +46,7 @@ pub(crate) struct KeySignals {
     /// True if the program has created the queue as a keyed one.
     pub(crate) are_expected: AtomicBool,
     /// True if a consumer has `ordered_by_key`.
-    pub(crate) are_ordered_by_consumer: AtomicBool,
+    pub(crate) is_ordered_by_key: AtomicBool,
     /// True if a consumer has set no retry policy, until the warning about that.
     pub(crate) lacks_retry_policy: AtomicBool,
     /// True while the broker has only messages that wait for their keys.

@@ -83,6 +83,17 @@ async fn messages_without_a_key_cause_no_warning_beside_others_or_with_a_higher_
 }
 
 #[tokio::test]
+async fn a_consumer_with_its_own_keys_needs_none_from_the_publisher() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    (0..20).for_each(|_| work.queue.publish("0"));
+    let consumer =
+        QueueConsumer::new(broker.source("work").await.unwrap(), job).ordered_by_payload(|seconds| *seconds);
+    let _consumer = consumer.retry_in_place().retry_policy(endless()).start().unwrap();
+    work.clock.advance(MINUTE).await;
+    assert_eq!((work.queue.acked(), work.warnings()), (20, Vec::new()));
+}
+
+#[tokio::test]
 async fn a_stream_warns_about_missing_keys_too() {
     let (work, _) = keyed("redis", 1).await;
     work.publish(20);

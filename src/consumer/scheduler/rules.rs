@@ -21,7 +21,7 @@ pub(crate) struct Rules {
     pub(in crate::consumer) fixed_prefetch: Option<usize>,
     pub(crate) order: Order,
     /// True with `ordered_by_key`, whose order applies only while the broker keeps none.
-    pub(in crate::consumer) has_own_keys: bool,
+    pub(in crate::consumer) is_ordered_by_key: bool,
     pub(crate) per_key: usize,
     pub(crate) is_partitioned: bool,
     /// True if waiting messages are [offered](super::sharing) to other consumers.

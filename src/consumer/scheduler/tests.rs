@@ -29,7 +29,7 @@ const RULES: Rules = Rules {
     watches_outages: true,
     limits_deliveries: true,
     fixed_prefetch: None,
-    has_own_keys: false,
+    is_ordered_by_key: false,
     routes: 0,
 };
 

@@ -3,8 +3,9 @@
 use fe2o3_amqp::types::primitives::Value;
 
 use super::message::read_value;
+use crate::drivers::contract::facts::amqp::DELIVERY_LIMIT;
+use crate::drivers::rabbitmq_rules::Depth;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
-use crate::drivers::rabbitmq_rules::{DELIVERY_LIMIT, Depth};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue};

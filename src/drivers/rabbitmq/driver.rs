@@ -25,7 +25,7 @@ use lapin::options::BasicQosOptions;
 use self::copies::Copies;
 use self::crashes::CrashCounter;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
-use self::keyed::Keyed;
+use self::keyed::Keys;
 use self::look::Setup;
 use self::state::State;
 use super::client::Client;
@@ -61,7 +61,7 @@ pub(super) struct RabbitDriver {
     queue: String,
     access: Access,
     options: SourceOptions,
-    keyed: Option<Keyed>,
+    keys: Keys,
     copies: Copies,
     failing: FailingMarker,
     crashes: CrashCounter,
@@ -92,7 +92,7 @@ impl RabbitDriver {
             registrations.push(client.recovery.register(chosen)?);
         }
         Ok(Self {
-            keyed: client.is_keyed(&queue).then(Keyed::default),
+            keys: Keys::new(client.is_keyed(&queue)),
             client,
             state: Mutex::new(State::new(Setup::new(name, &options, profile), registrations, is_claiming)),
             options,
@@ -256,7 +256,8 @@ impl BuiltinDriver for RabbitDriver {
         let _guard = self.changing.lock().await;
         // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
         if self.lock().open().is_some_and(Subscription::has_ended) {
-            self.leave_replaced_queue();
+            self.lock().close();
+            self.state().may_lack_bindings = true;
         }
         let changed = self.adapt(demand).await;
         if self.state().is_closed {

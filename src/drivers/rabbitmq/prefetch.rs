@@ -54,7 +54,7 @@ pub(super) struct Planner {
     before: u64,
     growth: Growth,
     /// The last timeout of this source, on any channel.
-    timeout: Option<Timeout>,
+    timeout: Option<LastTimeout>,
     /// The tag of the last redelivered message.
     last_return: u64,
     /// False once the last message was a first delivery. The queue delivers returned messages before those.
@@ -76,12 +76,12 @@ enum Growth {
     Due(Instant),
 }
 
-/// The lesson from an exceeded `consumer_timeout`, which outlives its channel.
+/// The state of a source when it last exceeded `consumer_timeout`. It outlives its channel.
 ///
 /// With the same prefetch, the same messages would time out again and again, until their delivery limit deletes them. But a
 /// message that starts at once is in no such danger, so there is always room for one more than those in use.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Timeout {
+pub(super) struct LastTimeout {
     /// The number of messages that the source can settle well within the timeout.
     safe_prefetch: usize,
     /// The number of calls that may have outlasted their deliveries. The next deliveries can only wait for them.
@@ -140,7 +140,7 @@ pub(super) enum Reason {
 
 /// Follows the channel.
 impl Planner {
-    pub(super) fn new(tenure: Tenure, timeout: Option<Timeout>, now: Instant) -> Self {
+    pub(super) fn new(tenure: Tenure, timeout: Option<LastTimeout>, now: Instant) -> Self {
         Self {
             tenure,
             keeps_order: false,
@@ -198,12 +198,12 @@ impl Planner {
     }
 
     /// Returns the timeout for the planner of the next channel, when this one ends.
-    pub(super) fn last_timeout(&self, has_timed_out: bool, acks: &Acks) -> Option<Timeout> {
+    pub(super) fn last_timeout(&self, has_timed_out: bool, acks: &Acks) -> Option<LastTimeout> {
         let Some(acked) = acks.acks_since_oldest().filter(|_| has_timed_out) else { return self.timeout };
         // A call from before the last timeout may still hang. Its message has then waited here, without being in use.
         let earlier = self.timeout.map_or(0, |timeout| timeout.late_calls);
         let late_calls = acks.in_use() + earlier.min(acks.waiting_up_to(self.last_return));
-        Some(Timeout { safe_prefetch: (acked / 2).max(1), late_calls, applies: true })
+        Some(LastTimeout { safe_prefetch: (acked / 2).max(1), late_calls, applies: true })
     }
 
     pub(super) fn keeps_order(&self) -> bool {

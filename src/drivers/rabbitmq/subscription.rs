@@ -20,7 +20,7 @@ use super::channel::Channel;
 use super::errors::classify;
 use super::last_deliveries::LastDeliveries;
 use super::message::{broker_count, received};
-use super::prefetch::{Planner, Situation, Timeout};
+use super::prefetch::{LastTimeout, Planner, Situation};
 use super::profile::{Profile, Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq_rules::ReadFrom;
@@ -76,7 +76,7 @@ struct Deliveries {
 /// The place for the subscription of a source.
 pub(super) enum Slot {
     /// Has the last timeout, from which the next channel learns.
-    Empty(Option<Timeout>),
+    Empty(Option<LastTimeout>),
     Open(Box<Subscription>),
 }
 
@@ -107,7 +107,7 @@ impl Slot {
         drop(self.take());
     }
 
-    fn last_timeout(&mut self) -> Option<Timeout> {
+    fn last_timeout(&mut self) -> Option<LastTimeout> {
         match self {
             Self::Empty(timeout) => *timeout,
             Self::Open(open) => {
@@ -342,9 +342,15 @@ impl Subscription {
         self.has_own_returns_back = is_own_return && self.own_returns == 0;
         let is_returned_by_other = is_redelivered && !is_own_return;
         self.last_failures = Some(message.unsettled_deliveries());
-        // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
-        if tenure.is_fixed() && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
-            message = message.with_unsettled_deliveries(SHARED_BLAME);
+        let most_blame = match tenure {
+            // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
+            Tenure::Fixed | Tenure::Keyed if tag > 1 => SHARED_BLAME,
+            // A consumer behind a wrapper may not know that deploys count, and must not dead-letter the message either.
+            Tenure::Keyed => Message::PRIME_SUSPECT - 1,
+            _ => u32::MAX,
+        };
+        if message.unsettled_deliveries() > most_blame {
+            message = message.with_unsettled_deliveries(most_blame);
         }
         let is_kept = tenure.is_fixed()
             || tenure == Tenure::AnchoredOrFixed

@@ -64,9 +64,12 @@ impl Ledger {
     }
 }
 
+/// In a larger burst, messages could wait for longer than the publish timeout on a busy machine, and lose their order.
 async fn publish(broker: &Broker, queue: &str, count: usize) {
-    let messages = (0..count).map(|number| Message::new(number.to_string()).with_key(number % KEYS));
-    broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    for part in Vec::from_iter(0..count).chunks(200) {
+        let messages = part.iter().map(|number| Message::new(number.to_string()).with_key(number % KEYS));
+        broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    }
 }
 
 async fn consumer(
@@ -111,7 +114,7 @@ async fn a_blocked_key_lets_the_others_pass_and_keeps_its_order_through_deploys(
         let standby = replica(url, "deployed", &ledger).await;
         assert!(active.stop().await.error.is_none());
         active = standby;
-        ledger.until_first_has_returned(deploys).await;
+        until("the first message fails again", async || active.stats().retried > 0).await;
     }
     ledger.finish(4_000).await;
     assert_eq!(broker.stats("deployed.dlq").await.unwrap().ready, 0);
@@ -138,7 +141,7 @@ async fn a_key_that_is_blocked_beyond_the_consumer_timeout_keeps_its_order() {
     broker.publish("impatient", "").await.unwrap();
     let other = broker.source("impatient").await.unwrap();
     for _ in 0..3 {
-        until_some("the message returns", async || other.receive().await.ok()).await;
+        let _held = until_some("the message returns", async || other.receive().await.ok()).await;
     }
     let has_returned = *ledger.returns_of_first.lock().unwrap() > Some(0);
     assert_eq!(has_returned, node.series() < Series(3, 12), "{}", logs.text());
@@ -211,11 +214,10 @@ async fn a_poison_message_is_named_and_stays_until_an_operator_removes_it() {
     let node = Node::shared().await;
     let broker = keyed(&node.uri(), "keyed-killer").await;
     crashes::publish(&broker, "keyed-killer", &[0]).await;
-    crashes::check_isolated(&node.uri(), "keyed-killer", Some("key")).await;
     // On another queue, crash 20 would dead-letter it.
-    for _ in 0..12 {
+    for crashes in 0..=21 {
         let named = crate::poison::crash_once(&node.uri(), "keyed-killer").await;
-        assert_eq!(named.as_deref(), Some("killer-00"));
+        assert_eq!(named.as_deref(), (crashes >= 10).then_some("killer-00"), "after {crashes} crashes");
     }
     assert_eq!(broker.stats("keyed-killer.dlq").await.unwrap().ready, 0);
     crashes::check_removed(&broker, &node.uri(), "keyed-killer", Some("key")).await;
@@ -262,8 +264,27 @@ async fn a_source_warns_if_the_queue_or_its_consumer_keeps_no_order() {
         publish(&owner, queue, 1).await;
         // This user cannot see the arguments.
         let broker = keyed(&node.uri_of("blind", NO_CONFIGURE).await, queue).await;
-        receive(&broker.source(queue).await.unwrap()).await;
+        let _held = receive(&broker.source(queue).await.unwrap()).await;
         assert_eq!(logs.count(text), 1, "{}", logs.text());
+    }
+}
+
+#[tokio::test]
+async fn a_consumer_warns_if_its_broker_has_not_created_the_keyed_queue_or_its_prefetch_is_too_low() {
+    let node = Node::shared().await;
+    let owner = keyed(&node.uri(), "unannounced").await;
+    publish(&owner, "unannounced", 1).await;
+    let other = windlass::open(&node.uri()).await.unwrap();
+    for (broker, text) in
+        [(&other, "call `create_keyed_queue`"), (&owner, "also counts the messages that run")]
+    {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let consumer =
+            consumer(broker, "unannounced", &Arc::default()).await.max_prefetch(8).start().unwrap();
+        until("the message fails", async || consumer.stats().retried > 0).await;
+        assert_eq!((logs.count(text), logs.count("keyed")), (1, 1), "{}", logs.text());
+        consumer.stop().await;
     }
 }
 

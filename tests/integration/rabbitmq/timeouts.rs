@@ -216,7 +216,7 @@ async fn a_single_active_consumer_of_a_quorum_queue_takes_its_full_prefetch_with
         let queue = single(node, name, "quorum").await;
         queue.fill(0..1_000, 10).await;
         let source = queue.connect(permissions).await.source(name).await.unwrap();
-        receive(&source).await;
+        let _held = receive(&source).await;
         queue.until_counts(750, 1).await;
         let path = node.api_path("queues", name);
         let consumers = until_some("the API shows the consumer", async || {
@@ -241,7 +241,7 @@ async fn cut_while_the_prefetch_grows(node: &Node, bytes: u64) {
     let proxy = Proxy::start(node.amqp_port());
     let broker = windlass::open(&node.uri_at(proxy.port())).await.unwrap();
     let source = broker.source(&queue.name).await.unwrap();
-    receive(&source).await;
+    let _held = receive(&source).await;
     proxy.refuse(true).await;
     proxy.cut_after(bytes, Direction::ToBroker);
     for _ in 0..20 {

@@ -1,10 +1,9 @@
 //! Applies the settings of `create_keyed_queue`, and warns if the queue or its messages cannot keep that promise.
 
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 
 use super::RabbitDriver;
 use crate::drivers::contract::facts::BrokerFacts;
-use crate::drivers::contract::facts::amqp::keyed::priority;
 use crate::engine::Findings;
 use crate::error::Escaped;
 use crate::message::Message;
@@ -13,19 +12,31 @@ use crate::rabbitmq::profile::{Profile, Tenure};
 use crate::rabbitmq::subscription::Token;
 use crate::source::RetryLimits;
 
-/// Exists if the program has created the queue as a keyed one before it has opened the source.
-#[derive(Default)]
-pub(super) struct Keyed {
+/// What the program expects of the keys, and the warnings about them.
+pub(super) struct Keys {
+    /// True if the program has created the queue as a keyed one before it has opened the source.
+    are_expected: bool,
     /// The priority of the first message with a key.
     first_priority: OnceLock<Option<u8>>,
-    priority_warning: OnceLock<()>,
-    sharing_warning: OnceLock<()>,
+    priority_warning: Once,
+    queue_warning: Once,
+}
+
+impl Keys {
+    pub(super) fn new(are_expected: bool) -> Self {
+        Self {
+            are_expected,
+            first_priority: OnceLock::new(),
+            priority_warning: Once::new(),
+            queue_warning: Once::new(),
+        }
+    }
 }
 
 impl RabbitDriver {
     /// Returns false if the queue has been replaced by one that does not suit its keys.
     fn is_keyed(&self, profile: &Profile) -> bool {
-        self.keyed.is_some() && profile.obstacle_to_keys().is_none()
+        self.keys.are_expected && profile.obstacle_to_keys().is_none()
     }
 
     /// Returns the tenure of a consumer that must stay active.
@@ -42,16 +53,30 @@ impl RabbitDriver {
     }
 
     pub(super) fn check_keys(&self, findings: &mut Findings) {
-        if let Some(obstacle) = self.keyed.as_ref().and_then(|_| self.setup().profile.obstacle_to_keys()) {
+        if let Some(obstacle) = self.setup().profile.obstacle_to_keys().filter(|_| self.keys.are_expected) {
             findings.warn("keys", not_keyed(obstacle));
         }
     }
 
     /// Warns once if a user who cannot see the arguments finds that all consumers get messages.
     pub(super) fn warn_about_shared_queue(&self) {
-        if self.keyed.as_ref().is_some_and(|keyed| keyed.sharing_warning.set(()).is_ok()) {
+        if self.keys.are_expected {
             let text = not_keyed("has no single active consumer");
-            tracing::warn!(target: LOG, queue = self.queue, "{}", Escaped(&text));
+            self.keys
+                .queue_warning
+                .call_once(|| tracing::warn!(target: LOG, queue = self.queue, "{}", Escaped(&text)));
+        }
+    }
+
+    /// Warns once if a source that keeps an order reads a keyed queue, and its program has not said so.
+    pub(super) fn warn_about_missing_call(&self) {
+        let profile = &self.setup().profile;
+        if !self.keys.are_expected && profile.declaration.is_some() && profile.obstacle_to_keys().is_none() {
+            self.keys.queue_warning.call_once(|| tracing::warn!(
+                target: LOG, queue = self.queue,
+                "the queue has the settings of a keyed one, but deploys can reorder it while a key is blocked; call \
+                 `create_keyed_queue` on this `Broker` before you open the source"
+            ));
         }
     }
 
@@ -71,16 +96,16 @@ impl RabbitDriver {
 
     /// Warns once if other publishers use several priorities.
     pub(super) fn warn_about_priorities(&self, fetched: &[(Message, Token)]) {
-        let Some(keyed) = &self.keyed else { return };
+        if !self.keys.are_expected {
+            return;
+        }
         for (message, _) in fetched.iter().filter(|(message, _)| message.key().is_some()) {
-            let found = priority(message);
-            if found != *keyed.first_priority.get_or_init(|| found) && keyed.priority_warning.set(()).is_ok()
-            {
-                tracing::warn!(
+            if message.priority() != *self.keys.first_priority.get_or_init(|| message.priority()) {
+                self.keys.priority_warning.call_once(|| tracing::warn!(
                     target: LOG, queue = self.queue, id = message.id(),
                     "the messages of this keyed queue have different priorities, so the broker can reorder them; publish \
                      them without a priority"
-                );
+                ));
             }
         }
     }

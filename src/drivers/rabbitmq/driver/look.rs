@@ -81,8 +81,8 @@ impl RabbitDriver {
         Ok(findings)
     }
 
-    /// Closes a channel that may have been opened for an earlier queue of this name.
-    pub(super) fn leave_replaced_queue(&self) {
+    /// Closes a channel that was opened for an earlier queue of this name.
+    fn leave_replaced_queue(&self) {
         self.state().may_lack_bindings = true;
         self.lock().close();
     }

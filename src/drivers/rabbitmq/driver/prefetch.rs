@@ -56,6 +56,9 @@ impl RabbitDriver {
     async fn start(&self, demand: Credit) -> Result<()> {
         self.client.recovery.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
+        if demand.limits.ordered {
+            self.warn_about_missing_call();
+        }
         let tenure = match self.setup().profile.tenure(demand.limits.ordered) {
             Tenure::Fixed => self.fixed_tenure(),
             other => other,

@@ -125,7 +125,7 @@ impl Channel {
 fn a_limit_grows_by_twice_the_missing_number_and_shrinks_only_when_most_is_surplus() {
     let mut channel = Channel::shared();
     let totals = [10, 10, 30, 45, 13, 12].map(|wanted| channel.want(wanted));
-    assert_eq!(totals, [10, 10, 60, 60, 12, 12]);
+    assert_eq!(totals, [10, 10, 50, 50, 50, 12]);
     assert_eq!((channel.step(0), channel.want(0)), (Step::Stop, 0));
 }
 

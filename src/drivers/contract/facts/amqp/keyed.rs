@@ -2,7 +2,6 @@
 
 use super::{DELIVERY_LIMIT, LONG_CONSUMER_TIMEOUT, standard_queue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::topology::QueueSpec;
 
@@ -38,14 +37,10 @@ pub(crate) fn unsuitable(queue: &str, obstacle: &str) -> Error {
     ))
 }
 
-/// Returns the priority of a message with a key. A quorum queue sorts its messages by it, without any argument.
-pub(crate) fn priority(message: &Message) -> Option<u8> {
-    message.metadata::<Properties>()?.priority.filter(|_| message.key().is_some())
-}
-
-/// Refuses a new message that could overtake earlier ones of its key. A copy stays as its producer has sent it.
+/// Refuses a new message that could overtake earlier ones of its key, because a quorum queue sorts by priority without any
+/// argument. A copy stays as its producer has sent it.
 pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOnce() -> bool) -> Result<()> {
-    if priority(message).is_none() || message.is_copy() || !is_keyed() {
+    if message.priority().is_none() || message.key().is_none() || message.is_copy() || !is_keyed() {
         return Ok(());
     }
     let text = format!(
