@@ -94,6 +94,8 @@ impl Task {
             | Self::SharedLimit(traffic) => *traffic,
             #[cfg(feature = "postgres")]
             Self::Insert { traffic, .. } => *traffic,
+            #[cfg(feature = "postgres")]
+            Self::Aged(_, work) => work.empty_queue(),
             _ => Traffic::EMPTY,
         }
     }

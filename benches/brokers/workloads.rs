@@ -223,6 +223,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         runs_on: |broker| broker == "postgres",
         measure: |stage| Box::pin(aging::measure(stage)),
     },
+    #[cfg(feature = "postgres")]
+    Workload {
+        name: "key-snapshot",
+        summary: "PostgreSQL: drain of a keyed queue with 10 keys, behind an old snapshot and 100,000 acks",
+        runs_on: |broker| broker == "postgres",
+        measure: |stage| Box::pin(aging::measure_keyed(stage)),
+    },
     Workload {
         name: "inbox",
         summary: "PostgreSQL and SQLite: a small transaction with and without the inbox, at 0 and 10 million ids",

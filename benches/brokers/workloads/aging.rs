@@ -8,8 +8,9 @@ use crate::drivers::postgres::connect;
 use crate::job::{Job, Task};
 use crate::meter::Measurement;
 use crate::report::{self, Sorted, median};
+use crate::side::Side;
 use crate::stage::Stage;
-use crate::traffic::Traffic;
+use crate::traffic::{Keys, Order, Traffic};
 
 /// The past of the table.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -26,6 +27,16 @@ pub(crate) enum Past {
 pub(crate) enum Work {
     Drain(Traffic),
     Latency(latency::Pace),
+}
+
+impl Work {
+    /// Returns an empty queue of the kind that this work needs. [`run`] fills it.
+    pub(crate) fn empty_queue(self) -> Traffic {
+        match self {
+            Self::Drain(traffic) => Traffic { small: 0, ..traffic },
+            Self::Latency(_) => Traffic::EMPTY,
+        }
+    }
 }
 
 pub(super) async fn measure(stage: &Stage<'_>) {
@@ -45,9 +56,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
         };
         let results = run(&cases, Work::Drain(drain::fit(stage, &side, drain::uniform(stage)).await)).await;
         for ((case, _), turns) in cases.iter().zip(&results) {
-            let ratio = median(turns, Measurement::rate) / median(&results[0], Measurement::rate);
-            let figures = format!("{}  {ratio:.2} times the usual rate", report::rate(turns));
-            report::line(stage, case, side.name(), &figures);
+            report::line(stage, case, side.name(), &rate_against(turns, &results[0]));
         }
         let results = run(&cases[..2], Work::Latency(latency::Pace::of(stage))).await;
         let wait = |turns: &[Measurement]| {
@@ -62,12 +71,29 @@ pub(super) async fn measure(stage: &Stage<'_>) {
     }
 }
 
+pub(super) async fn measure_keyed(stage: &Stage<'_>) {
+    let acks = if stage.options.is_quick { 1_000 } else { 100_000 };
+    let keyed = Traffic { keys: Keys::Cycle(10), order: Order::KeyedQueue, ..drain::uniform(stage) };
+    let work = Work::Drain(drain::fit(stage, &Side::Windlass, keyed).await);
+    let cases = [("usual", Past::Usual), ("old snapshot", Past::Snapshot(acks))];
+    let entries = cases.map(|(_, past)| (Side::Windlass, Task::Aged(past, work)));
+    let results = stage.alternate(&entries, stage.options.turns()).await;
+    for ((case, _), turns) in cases.iter().zip(&results) {
+        report::line(stage, case, "windlass", &rate_against(turns, &results[0]));
+    }
+}
+
+fn rate_against(turns: &[Measurement], usual: &[Measurement]) -> String {
+    let ratio = median(turns, Measurement::rate) / median(usual, Measurement::rate);
+    format!("{}  {ratio:.2} times the usual rate", report::rate(turns))
+}
+
 pub(crate) async fn run(job: &Job, past: Past, work: Work) -> Measurement {
     let ((owner, _), broker) = (connect(job.address.port).await, job.open().await);
     let execute = async |sql: &str| owner.batch_execute(sql).await.unwrap();
     let fill = async |traffic: Traffic| traffic.publish(&broker, &job.queue, traffic.backlog()).await;
     let pass = async |small| {
-        let traffic = Traffic { small, ..Traffic::EMPTY };
+        let traffic = Traffic { small, ..work.empty_queue() };
         fill(traffic).await;
         consumer::run(job, traffic).await
     };
