@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::Connection;
 use super::driver::Access;
-use super::head::Head;
+use super::head::{Head, Pace};
 use super::policies::{hidden_rows, without_policy};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
@@ -147,7 +147,8 @@ impl Checks<'_> {
     /// counting takes too long.
     pub(super) async fn check_dead_rows(&self, findings: &mut Findings) -> Result<u32> {
         let Self { connection, look, queue } = *self;
-        let count = async || match Head::start().survey(connection, look.operation, queue).await {
+        let count = async || match Head::start().survey(connection, look.operation, queue, Pace::PLAIN).await
+        {
             // Fetches may still work, because they start at their head.
             Err(error) if error.kind() == ErrorKind::Timeout => Ok(None),
             surveyed => surveyed.map(|(_, dead)| Some(dead)),

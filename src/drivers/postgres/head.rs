@@ -4,8 +4,8 @@
 //! a source surveys its queue from time to time. If it finds many dead rows, it remembers a [`Head`] behind them.
 //!
 //! A message can become ready before the head in two ways. If it was leased during the survey, the head has its number,
-//! so the next fetch or poll finds it. If it was not committed yet, and is older than a second, only the next full
-//! survey finds it. So a source that must keep an order skips nothing.
+//! so the next fetch or poll finds it. If it was not committed yet, and is older than the margin of the [`Pace`],
+//! only the next full survey finds it. So a source that must keep an order skips nothing.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -21,14 +21,32 @@ use crate::error::Result;
 /// The number of dead rows that are worth skipping. A source also surveys after it has fetched so many messages.
 const MANY: u32 = 2000;
 
-/// The time between two surveys.
+/// The shortest time between two full surveys.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How closely a head follows the fetches. Each fetch reads the rows that have died since the position of the head.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// The time between two surveys.
+    interval: Duration,
+    /// The time by which a head stays behind, for transactions that are still committing.
+    margin: Duration,
+}
+
+impl Pace {
+    pub(super) const PLAIN: Self = Self { interval: INTERVAL, margin: Duration::from_secs(1) };
+
+    /// A queue with few keys needs a fetch for every few messages. Its margin can be short, because a survey follows a
+    /// call of `promote`, which has waited for all earlier ones to commit.
+    pub(super) const KEYED: Self =
+        Self { interval: Duration::from_millis(200), margin: Duration::from_millis(100) };
+}
 
 /// The pause between two full surveys, for each dead row. Reading the row takes a few percent of that.
 const PAUSE_PER_ROW: Duration = Duration::from_micros(10);
 
-/// Scans from the position `$2`, `$3` to the first ready message, but not into the last second, where publishers are
-/// still committing. Returns the position before that, and the leased messages on the way and among `$4`.
+/// Scans from the position `$2`, `$3` to the first ready message, but not into the last `$5` seconds.
+/// Returns the position before that, and the leased messages on the way and among `$4`.
 ///
 /// The server computes the columns from left to right, and reads `live` only as far as they need it.
 const SURVEY: &str = "
@@ -36,7 +54,7 @@ WITH live AS MATERIALIZED (
     SELECT number, due_at, leased_until <= now() AS is_ready, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place
     FROM (
         SELECT number, due_at, leased_until FROM windlass.messages
-        WHERE queue = $1 AND (due_at, number) > ($2::timestamptz, $3) AND due_at < now() - interval '1 s'
+        WHERE queue = $1 AND (due_at, number) > ($2::timestamptz, $3) AND due_at < now() - make_interval(secs => $5)
         ORDER BY due_at, number
     ) AS message
 ), head AS MATERIALIZED (
@@ -44,7 +62,7 @@ WITH live AS MATERIALIZED (
 )
 SELECT
     pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_before,
-    to_json(coalesce((SELECT due_at FROM head), now() - interval '1 s')) #>> '{}' AS position,
+    to_json(coalesce((SELECT due_at FROM head), now() - make_interval(secs => $5))) #>> '{}' AS position,
     coalesce((SELECT number - 1 FROM head), 0) AS number,
     ARRAY(SELECT number FROM live LIMIT (SELECT place - 1 FROM head)) AS passed,
     pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_after,
@@ -73,12 +91,15 @@ impl Head {
         connection: &Connection,
         operation: &'static str,
         queue: &str,
+        pace: Pace,
     ) -> Result<(Self, u32)> {
+        let margin = pace.margin.as_secs_f64();
         let values = [
             (&queue as _, Type::TEXT),
             (&self.position.0 as _, Type::TEXT),
             (&self.position.1 as _, Type::INT8),
             (&self.leased as _, Type::INT8_ARRAY),
+            (&margin as _, Type::FLOAT8),
         ];
         let rows = connection.query(operation, SURVEY, &values).await?;
         let Some(row) = rows.first() else { return Ok((Self::start(), 0)) };
@@ -111,9 +132,15 @@ struct State {
     /// True if a survey may be useful: the last fetch has found a message, or a look has found dead rows.
     is_wanted: bool,
     reads_all: bool,
+    is_keyed: bool,
 }
 
 impl State {
+    /// Without a head, surveys only look for dead rows, which is not urgent.
+    fn pace(&self) -> Pace {
+        if self.is_keyed && self.head.is_some() { Pace::KEYED } else { Pace::PLAIN }
+    }
+
     /// Returns the start of the survey that is due, and true if that is the start of the queue.
     fn begin(&mut self, now: Instant) -> Option<(Arc<Head>, bool)> {
         if self.reads_all {
@@ -125,7 +152,7 @@ impl State {
         if !(is_full_due || self.fetched >= MANY as usize || self.is_wanted && has_come(self.next)) {
             return None;
         }
-        (self.fetched, self.next) = (0, Some(after(now, INTERVAL)));
+        (self.fetched, self.next) = (0, Some(after(now, self.pace().interval)));
         match self.head.clone().filter(|_| !is_full_due) {
             Some(head) => Some((head, false)),
             None => {
@@ -146,7 +173,8 @@ impl Surveyor {
     pub(super) async fn refresh(&self, connection: &Connection, queue: &str) -> Result<Option<Arc<Head>>> {
         let due = self.lock().begin(SystemClock.now());
         if let Some((start, is_full)) = due {
-            let (head, dead) = Box::pin(start.survey(connection, "receive", queue)).await?;
+            let pace = self.lock().pace();
+            let (head, dead) = Box::pin(start.survey(connection, "receive", queue, pace)).await?;
             let mut state = self.lock();
             state.head = (!is_full || dead >= MANY).then(|| Arc::new(head));
             if is_full {
@@ -158,6 +186,10 @@ impl Surveyor {
 
     pub(super) fn set_skipping(&self, may_skip: bool) {
         self.lock().reads_all = !may_skip;
+    }
+
+    pub(super) fn set_keyed(&self, is_keyed: bool) {
+        self.lock().is_keyed = is_keyed;
     }
 
     pub(super) fn note_fetched(&self, count: usize) {
