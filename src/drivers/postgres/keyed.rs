@@ -86,7 +86,7 @@ pub(super) async fn promote(
 /// If both queues exist, the permission to read them is enough.
 pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
-    schema::require_current(connection, OPERATION, FEATURE).await?;
+    schema::require_version_4(connection, OPERATION, FEATURE).await?;
     queues::insert(connection, &[&dead_letter_queue(queue)]).await?;
     let found = match Settings::read(connection, OPERATION, queue).await {
         Err(error) if queues::is_missing(&error) => {
@@ -103,7 +103,7 @@ pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u3
 pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: Option<u32>) -> Result<()> {
     const OPERATION: &str = "convert queue";
     if Settings::read(connection, OPERATION, queue).await?.max_per_key != max_per_key {
-        schema::require_current(connection, OPERATION, FEATURE).await?;
+        schema::require_version_4(connection, OPERATION, FEATURE).await?;
         let limit = max_per_key.map(u32::cast_signed);
         let values = [(&queue as _, Type::TEXT), (&limit as _, Type::INT4)];
         // The short time limit ends the wait before it would hold up other publishers.

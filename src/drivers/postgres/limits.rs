@@ -12,7 +12,7 @@ const RESERVE: &str = "SELECT moment, first_slot, calls FROM windlass.reserve($1
 
 pub(super) async fn reserve(connection: &Connection, name: &str, request: Reservation) -> Result<Grant> {
     if request.calls == 0 {
-        schema::require_current(connection, OPERATION, "shared limits").await?;
+        schema::require_version_4(connection, OPERATION, "shared limits").await?;
     }
     let calls = i64::from(request.calls);
     let values = [

@@ -48,7 +48,7 @@ pub(super) struct OncePublisher {
 /// Deletes expired keys, unless the schema is so old that `publish_once` does that. A failure leaves them to the next sweep.
 pub(super) async fn remove_expired_keys(connection: &Connection, schema: &SchemaCheck) {
     let end = after(SystemClock.now(), SWEEP_LIMIT);
-    while schema.has_current_functions() && SystemClock.now() < end {
+    while schema.has_functions_of_version_4() && SystemClock.now() < end {
         match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
             Ok(rows) if rows.is_empty() => return,
             Ok(_) => {}

@@ -16,7 +16,10 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The version that [`SCHEMA`] creates. Version 1 has no function `schema_version`.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
+
+/// The first version with keyed queues and shared limits.
+const KEYED_VERSION: u32 = 4;
 
 /// The time between two checks of a running broker.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -45,6 +48,10 @@ SELECT
         SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_class AS index ON index.oid = indexrelid
         WHERE indrelid = messages.oid AND index.relname = 'messages_turn' AND indisvalid
     ) AS has_index,
+    EXISTS (
+        SELECT FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class AS notes ON notes.oid = attrelid
+        WHERE notes.relname = 'notes' AND notes.relnamespace = space.oid AND attname = 'written_by'
+    ) AS has_new_notes,
     current_setting('synchronous_commit') = 'off' AS confirms_early
 FROM pg_catalog.pg_namespace AS space
 JOIN pg_catalog.pg_class AS messages ON messages.relname = 'messages' AND messages.relnamespace = space.oid
@@ -58,8 +65,8 @@ enum Found {
     Old(u32),
     /// The script of version 1 has run after the migration.
     Replaced,
-    /// Only the index for keyed queues is missing.
-    Unindexed,
+    /// This version lacks only its index for keyed queues.
+    Unindexed(u32),
     /// [`VERSION`], or a later one.
     Current(u32),
 }
@@ -72,14 +79,20 @@ impl Found {
     fn read(rows: &[Row]) -> Self {
         let Some(row) = rows.first() else { return Self::Missing };
         let version = row.get::<_, Option<i32>>("version").map_or(1, i32::unsigned_abs);
-        // Version 2 has 7 triggers, version 3 has 8, and version 4 has 12.
+        // Version 2 has 7 triggers, version 3 has 8, and later ones have 12.
         match (version, row.get::<_, i64>("triggers")) {
             _ if version > VERSION => Self::Current(version),
             (..=1, _) | (_, ..=6) => Self::Old(1),
             _ if !row.get::<_, bool>("has_functions") => Self::Replaced,
             _ if !row.get::<_, bool>("has_keys") => Self::Old(2),
-            (VERSION, 12..) if row.get::<_, bool>("has_index") => Self::Current(version),
-            (VERSION, 12..) => Self::Unindexed,
+            (KEYED_VERSION.., 12..) => {
+                let version = if row.get("has_new_notes") { version } else { KEYED_VERSION };
+                match version {
+                    _ if !row.get::<_, bool>("has_index") => Self::Unindexed(version),
+                    VERSION => Self::Current(version),
+                    _ => Self::Old(version),
+                }
+            }
             (3.., 8..) => Self::Old(3),
             _ => Self::Old(2),
         }
@@ -87,7 +100,7 @@ impl Found {
 
     fn warning(self) -> Option<&'static str> {
         match self {
-            Self::Old(_) | Self::Unindexed => Some("the schema `windlass` works, but is out of date"),
+            Self::Old(_) | Self::Unindexed(_) => Some("the schema `windlass` works, but is out of date"),
             Self::Replaced => {
                 Some("the script of an earlier version has replaced the functions of the schema `windlass`")
             }
@@ -140,16 +153,17 @@ fn too_old(operation: &'static str, feature: &str) -> Error {
     ))
 }
 
-/// Creates the schema if it is missing, and returns an error with the fix if it is too old for `feature`.
-pub(super) async fn require_current(
+/// Creates the schema if it is missing, and returns an error with the fix if it is too old for `feature`, which came
+/// with version 4.
+pub(super) async fn require_version_4(
     connection: &Connection,
     operation: &'static str,
     feature: &str,
 ) -> Result<()> {
     match Found::inspect(connection, operation).await? {
         Found::Missing => create(connection, operation).await,
-        Found::Old(_) | Found::Unindexed => Err(too_old(operation, feature)),
-        Found::Replaced | Found::Current(_) => Ok(()),
+        Found::Old(..KEYED_VERSION) | Found::Unindexed(_) => Err(too_old(operation, feature)),
+        Found::Old(_) | Found::Replaced | Found::Current(_) => Ok(()),
     }
 }
 
@@ -171,9 +185,12 @@ impl SchemaCheck {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns true if the last check has found the functions of this version.
-    pub(super) fn has_current_functions(&self) -> bool {
-        matches!(self.lock().found, Some(Found::Current(_) | Found::Unindexed))
+    /// Returns true if the last check has found the functions of version 4.
+    pub(super) fn has_functions_of_version_4(&self) -> bool {
+        matches!(
+            self.lock().found,
+            Some(Found::Old(KEYED_VERSION..) | Found::Unindexed(_) | Found::Current(_))
+        )
     }
 
     /// Returns true for one caller in each minute, which must then check.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use windlass::ErrorKind;
-use windlass::source::Prefetch;
+use windlass::source::{Nack, Prefetch};
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
 use crate::support::receive;
@@ -12,8 +13,19 @@ use crate::{assert_fails, connect, migrate, new_database, set_up, shared_server,
 
 keyed_tests!(async { windlass::open(&url(shared_server().await)).await.unwrap() });
 
-fn publish(queue: &str, id: &str) -> String {
+/// Returns a statement that publishes a message of the key `a`.
+pub(crate) fn publish(queue: &str, id: &str) -> String {
     format!(r#"SELECT windlass.publish('{queue}', '', '{id}', '{{"headers": {{"windlass-key": "a"}}}}')"#)
+}
+
+/// Adds messages whose ids count from 0, and whose keys take turns.
+pub(crate) async fn fill(client: &Client, queue: &str, messages: usize, keys: usize) {
+    let insert = format!(
+        "INSERT INTO windlass.messages (queue, body, id, properties)
+        SELECT '{queue}', '', id, json_build_object('headers', json_build_object('windlass-key', (id % greatest({keys}, 1))::text))
+        FROM generate_series(0, {messages} - 1) AS id"
+    );
+    client.batch_execute(&insert).await.unwrap();
 }
 
 #[tokio::test]
@@ -37,6 +49,50 @@ async fn no_change_by_another_program_breaks_the_order_or_blocks_a_key() {
     }
     client.execute("DELETE FROM windlass.messages WHERE queue = $1 AND id = 'a1'", &[&queue]).await.unwrap();
     trial.drain(&["a3", "a2"]).await;
+}
+
+#[tokio::test]
+async fn one_delete_frees_all_its_keys_in_each_queue() {
+    const PROMOTE: &str = "SELECT bool_or(has_more) FROM windlass.queues, windlass.promote(name, false)";
+    const ACTIVE: &str = "SELECT count(*), min(id::int) FROM windlass.messages WHERE turn = 0";
+    let client = migrate(&new_database("bulk_delete").await.1).await;
+    client
+        .batch_execute("INSERT INTO windlass.queues (name, max_per_key) VALUES ('a', 1), ('b', 1)")
+        .await
+        .unwrap();
+    // One call of `promote` takes only 2,000 keys.
+    for queue in ["a", "b", "orders"] {
+        fill(&client, queue, 5_200, 2_600).await;
+    }
+    for first in [0, 2_600] {
+        while client.query_one(PROMOTE, &[]).await.unwrap().get(0) {}
+        let active = client.query_one(ACTIVE, &[]).await.unwrap();
+        assert_eq!((active.get(0), active.get(1)), (5_200_i64, first));
+        client.batch_execute("DELETE FROM windlass.messages WHERE id::int < 2600").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_delete_from_a_partition_and_a_move_to_another_one_free_the_key() {
+    let (_, url) = new_database("keyed_partitions").await;
+    let owner = migrate(&url).await;
+    let partition = "ALTER TABLE windlass.messages RENAME TO plain;
+        CREATE TABLE windlass.messages (LIKE windlass.plain INCLUDING DEFAULTS INCLUDING IDENTITY)
+            PARTITION BY LIST (queue);
+        DROP TABLE windlass.plain;
+        CREATE TABLE windlass.orders PARTITION OF windlass.messages FOR VALUES IN ('orders');
+        CREATE TABLE windlass.others PARTITION OF windlass.messages DEFAULT";
+    owner.batch_execute(partition).await.unwrap();
+    let broker = windlass::open(&url).await.unwrap();
+    broker.migrate().await.unwrap();
+    broker.convert_queue("orders", Some(1)).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2", "a3", "a4"]).await;
+    let _first = trial.expect(["a1"]).await;
+    owner.batch_execute("DELETE FROM windlass.orders WHERE id = 'a1'").await.unwrap();
+    let [second] = trial.expect(["a2"]).await;
+    trial.source.nack(second, Nack::dead_letter("test")).await.unwrap();
+    trial.drain(&["a3", "a4"]).await;
 }
 
 #[tokio::test]

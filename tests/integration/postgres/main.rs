@@ -12,6 +12,8 @@ mod functions;
 mod idle;
 mod inbox;
 mod keyed;
+mod keyed_snapshot;
+mod keyed_upgrade;
 mod ledger;
 mod messages;
 mod migration;

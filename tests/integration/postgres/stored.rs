@@ -9,7 +9,7 @@ use windlass::inbox::Inbox;
 use windlass::postgres::SCHEMA;
 use windlass::source::Nack;
 
-use crate::released::SCHEMA as FORMAT_2;
+use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5};
 use crate::support::stored::{
     AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PROPERTIES,
     assert_dead_letter, assert_keyed_backlog, assert_limit_continues, assert_order, assert_relayed, cause,
@@ -21,9 +21,6 @@ use crate::{connect, shared_server, url};
 
 /// Version 3 of the schema, and the inbox.
 const FORMAT_4: &str = include_str!("format-4.sql");
-
-/// Version 4 of the schema.
-const FORMAT_5: &str = include_str!("format-5.sql");
 
 /// Describes each column, constraint and function. Triggers stand in for the foreign key, and `due_at` has a later default.
 const CATALOG: &str = "

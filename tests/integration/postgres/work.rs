@@ -33,7 +33,7 @@ async fn drain(source: &Arc<dyn MessageSource>, count: usize, nack: Option<&Nack
 }
 
 /// Returns the number of pages that some statements have read since the last call.
-async fn pages(owner: &Client, pattern: &str) -> i64 {
+pub(crate) async fn pages(owner: &Client, pattern: &str) -> i64 {
     let sum = "SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0)::int8 FROM pg_stat_statements
         WHERE query LIKE $1";
     let pages = owner.query_one(sum, &[&pattern]).await.unwrap().get(0);
@@ -105,7 +105,7 @@ async fn no_call_reads_the_whole_queue_behind_a_pooler_with_generic_plans() {
 }
 
 /// Returns a client that holds a snapshot until it is dropped.
-async fn hold_snapshot(server: &Server) -> Client {
+pub(crate) async fn hold_snapshot(server: &Server) -> Client {
     let report = connect(&format!("{}?application_name=report", url(server))).await;
     report.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
     report

@@ -12,14 +12,17 @@ BEGIN
             'schema_version', 'publish_value', 'require_queue', 'lock_queue', 'remove_queue', 'remove_all_queues',
             'free_name', 'subscribers', 'remove_expired', 'publish_once', 'remove_expired_keys', 'parked', 'unparked',
             'key_of', 'join_key', 'follow_key', 'noted_since', 'promote', 'begin_conversion', 'park_backlog',
-            'unpark_backlog', 'continue_conversion', 'reserve', 'add_progress', 'progress_of'
+            'unpark_backlog', 'continue_conversion', 'reserve', 'add_progress', 'progress_of', 'free_keys',
+            'give_turns', 'entries_read', 'head_of', 'heads_of_keys', 'rewind_keys', 'advance_keys', 'advance_head',
+            'forget_heads'
         )
     LOOP
         EXECUTE format('ALTER FUNCTION %s OWNER TO %s', routine, table_owner);
     END LOOP;
     FOR added IN
         SELECT oid::regclass AS name, relowner FROM pg_class
-        WHERE relnamespace = 'windlass'::regnamespace AND relname IN ('keys', 'notes', 'limits', 'progress')
+        WHERE relnamespace = 'windlass'::regnamespace
+            AND relname IN ('keys', 'notes', 'heads', 'key_heads', 'limits', 'progress')
     LOOP
         IF added.relowner <> table_owner THEN
             EXECUTE format('ALTER TABLE %s OWNER TO %s', added.name, table_owner);

@@ -6,4 +6,13 @@ triggers := ARRAY(
     SELECT tgname FROM pg_trigger
     WHERE tgrelid IN ('windlass.messages'::regclass, 'windlass.queues'::regclass) AND starts_with(tgname, 'windlass_')
 );
-alters_messages := cardinality(triggers) < 12;
+alters_notes := NOT EXISTS (
+    SELECT FROM pg_attribute WHERE attrelid = to_regclass('windlass.notes') AND attname = 'written_by'
+);
+-- A statement trigger would miss a delete from a single partition, and a row that moves to another one.
+is_partitioned := (SELECT relkind = 'p' FROM pg_class WHERE oid = 'windlass.messages'::regclass);
+replaces_delete_trigger := NOT is_partitioned AND EXISTS (
+    SELECT FROM pg_trigger WHERE tgrelid = 'windlass.messages'::regclass AND tgname = 'windlass_turn_delete' AND tgoldtable IS NULL
+);
+-- The lock on the messages also keeps their triggers away from the notes.
+alters_messages := cardinality(triggers) < 12 OR alters_notes OR replaces_delete_trigger;

@@ -69,7 +69,7 @@ BEGIN
 END
 $$;
 
--- Follows a message that is deleted, moved or delayed, by any version of windlass or by hand.
+-- Follows a message that is moved, delayed, or deleted from a partition, by any version of windlass or by hand.
 CREATE OR REPLACE FUNCTION windlass.follow_key() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
 DECLARE
@@ -116,97 +116,23 @@ BEGIN
 END
 $$;
 
--- Returns the time of the first note of a queue that is due.
-CREATE OR REPLACE FUNCTION windlass.noted_since(wanted text) RETURNS timestamptz LANGUAGE plpgsql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
-SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+-- Notes the keys of the messages that a statement has deleted. A batch of acks shares one call, and a few notes.
+CREATE OR REPLACE FUNCTION windlass.free_keys() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 BEGIN
-    RETURN (SELECT due_at FROM windlass.notes WHERE queue = wanted AND due_at <= now() ORDER BY due_at LIMIT 1);
-END
-$$;
-
--- Gives the free turns of the noted keys to their next messages, or continues a conversion. Consumers call it before each
--- fetch. `rechecks` adds the keys that have waited longest, in case a partial restore has lost their notes.
---
--- Each scan has an order that only one index provides, because the statistics of a queue are always stale.
-CREATE OR REPLACE FUNCTION windlass.promote(wanted text, rechecks bool, OUT has_more bool, OUT has_waiting bool)
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
-SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
-DECLARE
-    settings record;
-    moment timestamptz;
-    keys text[];
-BEGIN
-    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
-        RAISE feature_not_supported USING
-            MESSAGE = 'this transaction cannot see all messages; use BEGIN ISOLATION LEVEL READ COMMITTED';
+    IF TG_RELID <> 'windlass.messages'::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
     END IF;
-    PERFORM pg_advisory_xact_lock(hashtext('windlass.promote'), hashtext(wanted));
-    moment := clock_timestamp();
-    SELECT max_per_key, is_converting INTO settings FROM windlass.queues WHERE name = wanted;
-    IF settings.is_converting THEN
-        has_more := windlass.continue_conversion(wanted, settings.max_per_key IS NOT NULL);
-        has_waiting := false;
-        RETURN;
+    -- Spares the acks of a plain queue the start of an insert.
+    IF EXISTS (SELECT FROM removed WHERE turn = 0) THEN
+        -- With few keys, a note stays small enough for its page.
+        INSERT INTO windlass.notes (queue, due_at, number, freed_keys)
+        SELECT queue, clock_timestamp(), min(number), array_agg(message_key) FROM (
+            SELECT queue, number, message_key, (row_number() OVER () - 1) / 32 AS part FROM removed WHERE turn = 0
+        ) AS freed GROUP BY queue, part
+        ON CONFLICT (queue, due_at, number) DO UPDATE
+        SET written_by = DEFAULT, freed_keys = notes.freed_keys || excluded.freed_keys;
     END IF;
-
-    WITH taken AS (
-        DELETE FROM windlass.notes WHERE ctid = ANY(ARRAY(
-            SELECT ctid FROM windlass.notes WHERE queue = wanted AND due_at <= moment ORDER BY due_at, number LIMIT 2000
-        )) RETURNING message_key
-    )
-    SELECT array_agg(DISTINCT message_key), count(*) = 2000 INTO keys, has_more FROM taken;
-    IF has_more THEN
-        -- A new key must not wait for the notes of a long backlog.
-        keys := keys || ARRAY(
-            SELECT message_key FROM windlass.notes WHERE queue = wanted AND due_at <= moment
-            ORDER BY due_at DESC, number DESC LIMIT 200
-        );
-    END IF;
-    IF rechecks THEN
-        keys := keys || ARRAY(
-            SELECT message_key FROM windlass.messages WHERE queue = wanted AND due_at >= windlass.parked('epoch')
-            ORDER BY due_at, number LIMIT 1000
-        );
-    END IF;
-
-    IF keys IS NOT NULL AND settings.max_per_key IS NOT NULL THEN
-        WITH room AS MATERIALIZED (
-            SELECT key, settings.max_per_key - (SELECT count(*) FROM (
-                SELECT FROM windlass.messages WHERE queue = wanted AND message_key = key AND turn = 0
-                ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT settings.max_per_key
-            ) AS active) AS free
-            FROM (SELECT DISTINCT unnest(keys) AS key) AS noted
-        ), chosen AS MATERIALIZED (
-            -- Numbers order the line. Times decide only where a delayed message joins it.
-            SELECT key, next.*, (
-                SELECT true FROM windlass.messages WHERE ctid = next.place AND tableoid = next.part FOR UPDATE SKIP LOCKED
-            ) AS is_ours
-            FROM room, LATERAL (
-                (
-                    SELECT ctid AS place, tableoid AS part, number, due_at FROM windlass.messages
-                    WHERE queue = wanted AND message_key = key AND turn = 1
-                    ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT free
-                ) UNION ALL (
-                    SELECT ctid, tableoid, number, due_at FROM windlass.messages
-                    WHERE queue = wanted AND message_key = key AND turn = 2
-                        AND CASE turn WHEN 2 THEN due_at END <= windlass.parked(moment)
-                    ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT free
-                ) ORDER BY due_at, number LIMIT free
-            ) AS next WHERE free > 0
-        ), promoted AS (
-            -- At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
-            UPDATE windlass.messages AS message
-            SET turn = 0, due_at = greatest(moment, CASE WHEN delivery <> 0 THEN windlass.unparked(message.due_at) END)
-            FROM chosen WHERE message.ctid = place AND message.tableoid = part AND is_ours
-        )
-        INSERT INTO windlass.notes SELECT wanted, moment + interval '50 ms', number, key FROM chosen WHERE is_ours IS NULL
-        ON CONFLICT DO NOTHING;
-    END IF;
-
-    PERFORM FROM windlass.messages WHERE queue = wanted AND due_at BETWEEN windlass.parked('epoch') AND windlass.parked(moment)
-    ORDER BY due_at DESC, number DESC LIMIT 1;
-    has_waiting := FOUND;
+    RETURN NULL;
 END
 $$;

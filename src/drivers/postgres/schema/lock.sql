@@ -35,6 +35,11 @@ BEGIN
             -- second wait ends before their statements would look for a deadlock.
             BEGIN
                 PERFORM set_config('lock_timeout', wait_millis::text, true);
+                IF alters_notes AND NOT alters_queues THEN
+                    -- `promote` locks the notes before the messages, and an ack does the opposite. So it waits outside.
+                    PERFORM pg_advisory_xact_lock(hashtext('windlass.promote'), hashtext(name)) FROM windlass.queues
+                    WHERE max_per_key IS NOT NULL OR is_converting LIMIT 1000;
+                END IF;
                 IF NOT alters_messages THEN
                     LOCK windlass.queues IN ACCESS EXCLUSIVE MODE;
                 ELSIF NOT alters_queues THEN
@@ -51,6 +56,9 @@ BEGIN
                     LOCK windlass.messages IN ACCESS EXCLUSIVE MODE;
                     PERFORM set_config('lock_timeout', '100ms', true);
                     LOCK windlass.queues IN ACCESS EXCLUSIVE MODE;
+                END IF;
+                IF alters_notes THEN
+                    LOCK windlass.notes IN ACCESS EXCLUSIVE MODE;
                 END IF;
                 EXIT;
             EXCEPTION WHEN lock_not_available OR deadlock_detected THEN

@@ -42,8 +42,8 @@ pub(in crate::drivers::postgres) async fn migrate(
     lock_wait: Duration,
 ) -> Result<Migration> {
     let lock_wait = lock_wait.min(HOUR);
-    // Each of six tries waits twice.
-    let connection = Connection::new(server, MIGRATE, Profile::new(Duration::from_secs(60) + lock_wait * 13));
+    // Each of six tries waits three times.
+    let connection = Connection::new(server, MIGRATE, Profile::new(Duration::from_secs(60) + lock_wait * 19));
     let migration = run(&connection, lock_wait).await;
     connection.close().await;
     migration
@@ -53,10 +53,10 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
     let found = Found::inspect(connection, MIGRATE).await?;
     let (from, scripts): (_, &[_]) = match found {
         Found::Current(version) => (version, &[]),
-        Found::Unindexed => (VERSION, &[]),
+        Found::Unindexed(VERSION) => (VERSION, &[]),
         Found::Missing => (0, &[WHOLE]),
         Found::Old(1) | Found::Replaced => (1, &[WHOLE]),
-        Found::Old(version) => (version, &[QUEUE_COLUMNS, WHOLE]),
+        Found::Old(version) | Found::Unindexed(version) => (version, &[QUEUE_COLUMNS, WHOLE]),
     };
     for script in scripts {
         let script = format!("SET LOCAL windlass.lock_wait = '{} ms';\n{script}", lock_wait.as_millis());
@@ -76,7 +76,7 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
 
 /// Builds the index that the script leaves out on a large table, or waits for another process that does.
 async fn build_index(connection: &Connection) -> Result<()> {
-    while Found::inspect(connection, MIGRATE).await? == Found::Unindexed {
+    while let Found::Unindexed(_) = Found::inspect(connection, MIGRATE).await? {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",

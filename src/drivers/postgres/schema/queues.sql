@@ -87,6 +87,7 @@ BEGIN
         DELETE FROM windlass.keys WHERE queue = OLD.name;
         DELETE FROM windlass.notes WHERE queue = OLD.name;
         DELETE FROM windlass.progress WHERE queue = OLD.name;
+        PERFORM windlass.forget_heads(OLD.name);
     ELSIF EXISTS (SELECT FROM windlass.messages WHERE queue = OLD.name) THEN
         RAISE foreign_key_violation USING
             MESSAGE = format('queue "%s" has messages; move them before you rename it', OLD.name),
@@ -94,6 +95,7 @@ BEGIN
     ELSE
         UPDATE windlass.keys SET queue = NEW.name WHERE queue = OLD.name;
         UPDATE windlass.notes SET queue = NEW.name WHERE queue = OLD.name;
+        PERFORM windlass.forget_heads(OLD.name);
     END IF;
     RETURN coalesce(NEW, OLD);
 END

@@ -21,6 +21,9 @@ DECLARE
     triggers text[];
     alters_queues bool;
     alters_messages bool;
+    alters_notes bool;
+    is_partitioned bool;
+    replaces_delete_trigger bool;
 BEGIN
 ",
             $($part),+,
@@ -34,11 +37,14 @@ $schema$;
 }
 
 pub(crate) const WHOLE: &str = script!(
-    part!("tables" "publishing" "queues" "keyed" "conversion" "limits" "progress" "grants"),
-    part!("inspect" "lock" "alter_queues" "alter_messages" "triggers")
+    part!("tables" "publishing" "queues" "keyed" "heads" "promote" "conversion" "limits" "progress" "grants"),
+    part!("inspect" "lock" "alter_queues" "alter_messages" "alter_notes" "triggers")
 );
 
 /// Adds only the columns of the queues. In a transaction of its own, it leaves one table for [`WHOLE`] to lock. A busy
 /// service may never have both of them free.
-pub(super) const QUEUE_COLUMNS: &str =
-    script!(part!("inspect"), "alters_messages := false;", part!("lock" "alter_queues"));
+pub(super) const QUEUE_COLUMNS: &str = script!(
+    part!("inspect"),
+    "alters_messages := false; alters_notes := false;",
+    part!("lock" "alter_queues")
+);

@@ -4,14 +4,14 @@ IF to_regnamespace('windlass') IS NULL THEN
 END IF;
 
 IF to_regprocedure('windlass.schema_version()') IS NOT NULL THEN
-    IF windlass.schema_version() > 4 THEN
+    IF windlass.schema_version() > 5 THEN
         RETURN;
     END IF;
 END IF;
 PERFORM set_config('lock_timeout', '2s', true);
 earlier_tables := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = 'windlass'::regnamespace);
 
-CREATE OR REPLACE FUNCTION windlass.schema_version() RETURNS int LANGUAGE sql AS 'SELECT 4';
+CREATE OR REPLACE FUNCTION windlass.schema_version() RETURNS int LANGUAGE sql AS 'SELECT 5';
 
 -- The last parts of this script add further columns to these two tables.
 CREATE TABLE IF NOT EXISTS windlass.queues (name text PRIMARY KEY);
@@ -54,13 +54,38 @@ IF to_regclass('windlass.keys_expiry') IS NULL THEN
 END IF;
 
 -- The keys of keyed queues that `promote` must look at, from `due_at` on. `number` is the message that has caused the note.
--- A note without a key is the bookmark of a conversion, which has still to visit the messages up to its number.
+-- A note for `-infinity` is the bookmark of a conversion, which has still to visit the messages up to its number.
+-- The last parts of this script add further columns.
 CREATE TABLE IF NOT EXISTS windlass.notes (
     queue text,
     due_at timestamptz,
     number bigint,
     message_key text COLLATE "C",
     PRIMARY KEY (queue, due_at, number)
+);
+
+-- The places where `promote` starts its scans while an old snapshot keeps dead rows. Losing them costs only time, and
+-- they name transactions of this server, so they are unlogged, which keeps them from standbys and subscribers.
+CREATE UNLOGGED TABLE IF NOT EXISTS windlass.heads (
+    queue text,
+    written_by xid8 DEFAULT pg_current_xact_id(),
+    -- The heads of this queue and of its keys account for all notes in this snapshot.
+    seen pg_snapshot NOT NULL,
+    -- No note is due before this time.
+    notes_from timestamptz NOT NULL,
+    -- No parked message has an earlier `due_at`.
+    waiting_from timestamptz NOT NULL,
+    PRIMARY KEY (queue, written_by)
+);
+CREATE UNLOGGED TABLE IF NOT EXISTS windlass.key_heads (
+    queue text,
+    message_key text COLLATE "C",
+    written_by xid8 DEFAULT pg_current_xact_id(),
+    -- No message with a `turn` of 0 or 1 has a lower number.
+    number bigint NOT NULL,
+    -- No message with a `turn` of 2 joins the line earlier.
+    due_at timestamptz NOT NULL,
+    PRIMARY KEY (queue, message_key, written_by)
 );
 
 -- The shared rate limits. `last_slot` is the time of the last reserved call, in microseconds since the Unix epoch.

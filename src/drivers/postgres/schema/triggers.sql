@@ -1,4 +1,4 @@
--- Creates only the missing triggers, because dropping one would need a stronger lock.
+-- Changes only the triggers that are missing or out of date, so that a further run needs no lock.
 IF 'windlass_insert' <> ALL(triggers) THEN
     CREATE TRIGGER windlass_insert AFTER INSERT ON windlass.messages REFERENCING NEW TABLE AS added
         FOR EACH STATEMENT EXECUTE FUNCTION windlass.require_queue();
@@ -45,9 +45,17 @@ IF 'windlass_turn_insert' <> ALL(triggers) THEN
             AND (NEW.turn IS NOT NULL OR NEW.queue IS DISTINCT FROM current_setting('windlass.plain_queue', true))
         ) EXECUTE FUNCTION windlass.join_key();
 END IF;
-IF 'windlass_turn_delete' <> ALL(triggers) THEN
-    CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
-        FOR EACH ROW WHEN (OLD.turn = 0) EXECUTE FUNCTION windlass.follow_key();
+IF replaces_delete_trigger THEN
+    DROP TRIGGER windlass_turn_delete ON windlass.messages;
+END IF;
+IF 'windlass_turn_delete' <> ALL(triggers) OR replaces_delete_trigger THEN
+    IF is_partitioned THEN
+        CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
+            FOR EACH ROW WHEN (OLD.turn = 0) EXECUTE FUNCTION windlass.follow_key();
+    ELSE
+        CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages REFERENCING OLD TABLE AS removed
+            FOR EACH STATEMENT EXECUTE FUNCTION windlass.free_keys();
+    END IF;
 END IF;
 -- Its name lets it run after `windlass_move`, which locks the new queue. The date is before all parked ones.
 IF 'windlass_turn_update' <> ALL(triggers) THEN
