@@ -53,8 +53,11 @@ BEGIN
             SELECT message_key, number, due_at FROM windlass.notes
             WHERE queue = wanted AND written_by >= pg_snapshot_xmax(head.seen) ORDER BY written_by
         ) UNION ALL (
-            SELECT message_key, number, due_at FROM windlass.notes
-            WHERE queue = wanted AND written_by = ANY(ARRAY(SELECT id FROM ended)) ORDER BY written_by
+            -- With `= ANY`, servers before version 17 would read all notes to keep the order.
+            SELECT note.* FROM ended, LATERAL (
+                SELECT message_key, number, due_at FROM windlass.notes
+                WHERE queue = wanted AND written_by BETWEEN id AND id ORDER BY written_by
+            ) AS note
         ) LIMIT max_new
     )
     SELECT coalesce(sum(notes), 0) < max_new, min(due_at), array_agg(message_key), array_agg(number), array_agg(due_at)
