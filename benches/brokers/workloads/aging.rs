@@ -12,6 +12,9 @@ use crate::side::Side;
 use crate::stage::Stage;
 use crate::traffic::{Keys, Order, Traffic};
 
+/// The number of messages that one consumer acks behind a snapshot.
+const PART: usize = 20_000;
+
 /// The past of the table.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Past {
@@ -112,7 +115,10 @@ pub(crate) async fn run(job: &Job, past: Past, work: Work) -> Measurement {
         }
         Past::Snapshot(passed) => {
             execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
-            pass(passed).await;
+            // With few keys and a busy machine, one run would exceed the time limit of a consumer.
+            for first in (0..passed).step_by(PART) {
+                pass(PART.min(passed - first)).await;
+            }
         }
     }
     let measurement = match work {
