@@ -36,8 +36,8 @@ pub(super) struct Pace {
 impl Pace {
     pub(super) const PLAIN: Self = Self { interval: INTERVAL, margin: Duration::from_secs(1) };
 
-    /// A queue with few keys needs a fetch for every few messages. Its margin can be short, because a survey follows a
-    /// call of `promote`, which has waited for all earlier ones to commit.
+    /// A queue with few keys needs a fetch for every few messages. Its margin can be short, because a message with a key
+    /// gets its time from `promote`, which commits at once. One without a key may wait for the next full survey.
     pub(super) const KEYED: Self =
         Self { interval: Duration::from_millis(200), margin: Duration::from_millis(100) };
 }

@@ -94,3 +94,29 @@ async fn a_busy_keyed_queue_keeps_its_order_and_its_grants_throughout_a_migratio
     handled.borrow_mut().sort_by_key(|id| id % KEYS);
     assert_eq!(handled.take(), expected);
 }
+
+/// The calls have begun with the code of version 4, and meet the notes of version 5.
+#[tokio::test]
+async fn calls_that_wait_for_a_migration_leave_no_key_without_its_turn() {
+    const PROMOTE: &str = "SELECT windlass.promote('orders', false)";
+    const WAITING: &str =
+        "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    let (_, url) = new_database("keyed_waiting").await;
+    let owner = create_backlog("keyed_waiting", &url).await;
+    owner.batch_execute(PROMOTE).await.unwrap();
+    let migrator = connect(&url).await;
+    migrator.batch_execute(&format!("BEGIN; {}", windlass::postgres::SCHEMA)).await.unwrap();
+
+    let ack = "DELETE FROM windlass.messages WHERE turn = 0";
+    let statements = [ack].into_iter().chain([PROMOTE; 5]);
+    let calls = join_all(
+        statements.map(async |statement| connect(&url).await.batch_execute(statement).await.unwrap()),
+    );
+    let commit = async {
+        until("all calls wait", async || owner.query(WAITING, &[]).await.unwrap().len() == 6).await;
+        migrator.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(calls, commit);
+    owner.batch_execute(PROMOTE).await.unwrap();
+    assert_eq!(owner.query("SELECT FROM windlass.messages WHERE turn = 0", &[]).await.unwrap().len(), KEYS);
+}

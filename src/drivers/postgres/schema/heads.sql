@@ -51,7 +51,10 @@ BEGIN
     ), unseen AS (
         (
             SELECT message_key, number, due_at FROM windlass.notes
-            WHERE queue = wanted AND written_by >= pg_snapshot_xmax(head.seen) ORDER BY written_by
+            -- A note from a dump can name a transaction that this server has not reached.
+            WHERE queue = wanted AND written_by BETWEEN pg_snapshot_xmax(head.seen)
+                AND greatest(pg_snapshot_xmax(pg_current_snapshot()), pg_current_xact_id_if_assigned())
+            ORDER BY written_by
         ) UNION ALL (
             -- With `= ANY`, servers before version 17 would read all notes to keep the order.
             SELECT note.* FROM ended, LATERAL (

@@ -118,13 +118,20 @@ $$;
 
 -- Notes the keys of the messages that a statement has deleted. A batch of acks shares one call, and a few notes.
 CREATE OR REPLACE FUNCTION windlass.free_keys() RETURNS trigger LANGUAGE plpgsql
-SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off AS $$
 BEGIN
     IF TG_RELID <> 'windlass.messages'::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
     END IF;
     -- Spares the acks of a plain queue the start of an insert.
-    IF EXISTS (SELECT FROM removed WHERE turn = 0) THEN
+    IF NOT EXISTS (SELECT FROM removed WHERE turn = 0) THEN
+        RETURN NULL;
+    END IF;
+    IF EXISTS (SELECT FROM windlass.notes WHERE queue = '' AND due_at > now()) THEN
+        -- The schema has just been migrated, so `promote` may still run the code of version 4.
+        INSERT INTO windlass.notes SELECT queue, clock_timestamp(), number, message_key FROM removed WHERE turn = 0
+        ON CONFLICT DO NOTHING;
+    ELSE
         -- With few keys, a note stays small enough for its page.
         INSERT INTO windlass.notes (queue, due_at, number, freed_keys)
         SELECT queue, clock_timestamp(), min(number), array_agg(message_key) FROM (

@@ -11,6 +11,9 @@ BEGIN
         -- Holds up no publisher or consumer, and waits long enough for autovacuum to give way.
         PERFORM set_config('lock_timeout', greatest(wait_millis, 2000)::text, true);
         LOCK windlass.messages, windlass.queues IN SHARE UPDATE EXCLUSIVE MODE;
+        IF alters_notes THEN
+            LOCK windlass.notes IN SHARE UPDATE EXCLUSIVE MODE;
+        END IF;
         FOR try IN 1..6 LOOP
             holders := NULL;
             deadline := clock_timestamp() + lock_wait;
