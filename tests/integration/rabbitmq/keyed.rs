@@ -1,7 +1,7 @@
 //! Keyed queues, whose single active consumer keeps the order.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,7 +26,10 @@ const KEYS: usize = 10;
 /// The calls of all replicas. Message 0 fails until the test repairs it.
 #[derive(Default)]
 struct Ledger {
+    /// The messages of each key, in the order of their first success.
     booked: Mutex<BTreeMap<usize, Vec<usize>>>,
+    /// The further successes. A lost channel repeats the messages whose acks were on their way.
+    repeats: AtomicUsize,
     /// The highest number of unsettled deliveries that message 0 has shown, once it has failed.
     returns_of_first: Mutex<Option<u32>>,
     is_repaired: AtomicBool,
@@ -37,7 +40,13 @@ async fn book(ledger: Arc<Ledger>, number: usize, context: Context) -> Result<()
         *ledger.returns_of_first.lock().unwrap() = Some(context.message().unsettled_deliveries());
         return Err(HandlerError::failed("the account is locked"));
     }
-    ledger.booked.lock().unwrap().entry(number % KEYS).or_default().push(number);
+    let mut booked = ledger.booked.lock().unwrap();
+    let of_key = booked.entry(number % KEYS).or_default();
+    if of_key.contains(&number) {
+        ledger.repeats.fetch_add(1, Relaxed);
+    } else {
+        of_key.push(number);
+    }
     Ok(())
 }
 
@@ -53,7 +62,7 @@ impl Ledger {
         .await;
     }
 
-    /// Repairs the first message, and checks that all `count` are then booked once, and in order.
+    /// Repairs the first message, and checks that all `count` are then booked in order.
     async fn finish(&self, count: usize) {
         assert_eq!(self.booked.lock().unwrap().get(&0), None, "the blocked message is overtaken");
         self.is_repaired.store(true, Relaxed);
@@ -103,7 +112,7 @@ async fn a_blocked_key_lets_the_others_pass_and_keeps_its_order_through_deploys(
     let node = Node::shared().await;
     let broker = keyed(&node.uri(), "deployed").await;
     publish(&broker, "deployed", 4_000).await;
-    let ledger = Arc::default();
+    let ledger = Arc::<Ledger>::default();
     let mut active = replica(&node.uri(), "deployed", &ledger).await;
     until("the other keys are booked", async || ledger.count() >= 3_600).await;
 
@@ -117,7 +126,7 @@ async fn a_blocked_key_lets_the_others_pass_and_keeps_its_order_through_deploys(
         until("the first message fails again", async || active.stats().retried > 0).await;
     }
     ledger.finish(4_000).await;
-    assert_eq!(broker.stats("deployed.dlq").await.unwrap().ready, 0);
+    assert_eq!((broker.stats("deployed.dlq").await.unwrap().ready, ledger.repeats.load(Relaxed)), (0, 0));
     for text in ["can overtake", "another process", "`ordered_by_key`", "delivery limit", "not keyed"] {
         assert_eq!(logs.count(text), 0, "{}", logs.text());
     }
@@ -145,16 +154,7 @@ async fn a_key_that_is_blocked_beyond_the_consumer_timeout_keeps_its_order() {
     }
     let has_returned = *ledger.returns_of_first.lock().unwrap() > Some(0);
     assert_eq!(has_returned, node.series() < Series(3, 12), "{}", logs.text());
-    if has_returned {
-        // A timeout repeats the calls whose acks it crosses.
-        ledger.booked.lock().unwrap().values_mut().for_each(|booked| *booked = first_calls(booked));
-    }
     ledger.finish(4_000).await;
-}
-
-fn first_calls(booked: &[usize]) -> Vec<usize> {
-    let mut seen = std::collections::BTreeSet::new();
-    booked.iter().copied().filter(|number| seen.insert(*number)).collect()
 }
 
 #[tokio::test]
@@ -169,14 +169,7 @@ async fn a_blocked_key_keeps_its_order_through_lost_connections() {
         proxy.cut().await;
         ledger.until_first_has_returned(cuts).await;
     }
-    ledger.booked.lock().unwrap().values_mut().for_each(|booked| *booked = first_calls(booked));
-    assert_eq!(ledger.booked.lock().unwrap().get(&0), None);
-    ledger.is_repaired.store(true, Relaxed);
-    until("the key is booked", async || {
-        ledger.booked.lock().unwrap().get(&0).is_some_and(|key| key.len() >= 100)
-    })
-    .await;
-    assert_eq!(ledger.booked.lock().unwrap()[&0], Vec::from_iter((0..1_000).step_by(KEYS)));
+    ledger.finish(1_000).await;
 }
 
 /// The first queue has a single active consumer, but is not from `create_keyed_queue`.
