@@ -2,7 +2,7 @@
 //!
 //! Each partition is a keyed queue, which the broker delivers to one replica at a time. All replicas subscribe to all
 //! partitions, and one that has more than its share gives up the surplus. The broker alone keeps the order, so a wrong count
-//! of the replicas costs only balance.
+//! of the replicas costs only balance. Other programs publish to the same queues, `entries_0` to `entries_11`.
 //!
 //! Start it several times: `BROKER_URL=amqp://localhost cargo run --example partitions --features rabbitmq`
 

@@ -75,6 +75,7 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
         // This process has survived one of its deliveries.
         Suspicion::Uncounted if *notes != Notes::default() => None,
         suspicion if control.rules.limits_deliveries => Some(suspicion),
+        suspicion if control.rules.fixed_prefetch.is_some() => suspicion.with_counted_deploys(),
         suspicion => suspicion.without_dead_letters(),
     }
 }

@@ -10,9 +10,7 @@ use crate::clock::{after, within};
 use crate::error::{Chain, Escaped};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::neighbours::{Neighbours, explain_suspect_of};
-use crate::source::crashes::{
-    CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, announce, set_aside_time,
-};
+use crate::source::crashes::{IsolationBudget, MAX_SET_ASIDE, Suspicion, announce, set_aside_time};
 use crate::source::{Receipt, innermost};
 use crate::warnings::{WarningLimit, limited_warn};
 
@@ -101,7 +99,7 @@ impl Isolation {
             suspicion = suspicion.without_dead_letters().filter(|weaker| *weaker != Suspicion::Uncounted)?;
         }
         if !self.tracker.limits_deliveries {
-            suspicion = suspicion.without_dead_letters()?;
+            suspicion = suspicion.with_counted_deploys()?;
         }
         self.budget.allows(suspicion).then_some(suspicion)
     }
@@ -122,7 +120,7 @@ impl Isolation {
         if self.budget.take_drain(suspicion) {
             self.release(Vec::from_iter(delivery.take_receipt())).await;
             let _exclusion = self.neighbours.exclude(suspicion).await;
-            self.clear(1, CLEARING_LIMIT).await;
+            self.clear(1, suspicion.clearing_limit()).await;
             return None;
         }
         if suspicion.is_prime() {
@@ -132,7 +130,7 @@ impl Isolation {
             };
             delivery.keep(exclusion);
         }
-        self.clear(1, CLEARING_LIMIT).await;
+        self.clear(1, suspicion.clearing_limit()).await;
         self.last = Some((suspicion, since));
         self.tracker.note_isolation(delivery.message());
         let source = &self.tracker.source;

@@ -17,7 +17,7 @@ mod suspicion;
 
 use std::env;
 
-pub(crate) use self::suspicion::{CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
+pub(crate) use self::suspicion::{IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
 use super::{Capabilities, Cause, Nack};
 use crate::error::Escaped;
 use crate::message::Message;
@@ -118,15 +118,15 @@ pub(crate) fn announce(
 ) {
     let id = &*message.stable_id();
     match suspicion {
-        Suspicion::Crashes(_) if !limits_deliveries => tracing::warn!(
-            target: LOG, queue, id,
-            "a message may be killing the process, or has only waited through many restarts, and is delivered alone; if the \
-             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
-        ),
-        Suspicion::Crashes(crashes) => tracing::warn!(
+        Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
             "a message may be killing the process, and is delivered alone; to dead-letter it before crash \
              {MAX_UNSETTLED}, set the environment variable `{POISON_IDS}` to its id"
+        ),
+        Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
+            target: LOG, queue, id,
+            "a message may be killing the process, or has only waited through many restarts, and is delivered alone; if the \
+             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();

@@ -237,17 +237,40 @@ async fn on_rabbitmq_a_blocked_key_lets_others_pass_up_to_max_prefetch_and_is_th
     );
 }
 
+/// Ends a delivery of each message without a settlement, as each deploy does on RabbitMQ.
+async fn count_restarts(work: &Workload, broker: &Broker, restarts: u32) {
+    for _ in 0..restarts {
+        let source = broker.source("work").await.unwrap();
+        let mut held = Vec::new();
+        for _ in 0..work.queue.messages().len() {
+            held.push(source.receive().await.unwrap());
+        }
+        work.queue.cut_connections();
+        source.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn on_rabbitmq_keys_that_time_out_hold_up_the_others_only_briefly_after_many_deploys() {
+    for (keys, timeout, deploys) in [(8, 10, 11), (8, 10, 16), (3, 30, 16)] {
+        let (work, broker) = keyed("rabbitmq", 1).await;
+        (0..keys).for_each(|key| work.queue.publish(Message::new("3600").with_key(key)));
+        count_restarts(&work, &broker, deploys).await;
+        (100..120).for_each(|key| work.queue.publish(Message::new("0").with_key(key)));
+        let consumer = QueueConsumer::new(broker.source("work").await.unwrap(), job).max_concurrent(16);
+        let _consumer =
+            consumer.ordered_by_key().timeout(secs(timeout)).retry_policy(endless()).start().unwrap();
+        work.clock.advance(secs(11)).await;
+        assert_eq!(work.queue.acked(), 20, "{keys} keys after {deploys} deploys");
+    }
+}
+
 #[tokio::test]
 async fn on_rabbitmq_neither_a_consumer_nor_a_stream_dead_letters_a_message_for_its_deploys() {
     for is_stream in [false, true] {
         let (work, broker) = keyed("rabbitmq", 1).await;
         work.queue.publish(Message::new("0").with_key("a"));
-        for _ in 0..30 {
-            let source = broker.source("work").await.unwrap();
-            let _held = source.receive().await.unwrap();
-            work.queue.cut_connections();
-            source.close().await.unwrap();
-        }
+        count_restarts(&work, &broker, 30).await;
         if is_stream {
             let mut deliveries = broker.source("work").await.unwrap().deliveries();
             deliveries.try_next().await.unwrap().unwrap().ack().await.unwrap();

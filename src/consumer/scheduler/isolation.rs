@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::backlog::Backlog;
 use super::rules::Rules;
 use crate::clock::after;
-use crate::source::crashes::{CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
+use crate::source::crashes::{IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
 
 #[derive(Default)]
 pub(super) struct Isolator {
@@ -78,7 +78,9 @@ impl Isolator {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let isolation = self.isolation.as_ref()?;
         match isolation.stage {
-            Stage::Draining | Stage::Clearing => Some(after(isolation.since, CLEARING_LIMIT)),
+            Stage::Draining | Stage::Clearing => {
+                Some(after(isolation.since, isolation.suspicion.clearing_limit()))
+            }
             Stage::Alone { until, .. } => Some(until),
             Stage::Cleared | Stage::Survived => None,
         }
@@ -142,8 +144,8 @@ impl Isolator {
         let isolation =
             self.isolation.get_or_insert(Isolation { suspicion, since: now, stage: Stage::Clearing });
         isolation.suspicion = suspicion;
-        let is_cleared =
-            isolation.stage == Stage::Clearing && (is_quiet || after(isolation.since, CLEARING_LIMIT) <= now);
+        let is_cleared = isolation.stage == Stage::Clearing
+            && (is_quiet || after(isolation.since, suspicion.clearing_limit()) <= now);
         if is_cleared {
             if suspicion.is_prime() {
                 backlog.unpin_retries();
@@ -156,11 +158,11 @@ impl Isolator {
 
     /// Returns true while a suspect runs alone or a drain lasts. Otherwise, ends that stage.
     fn continues(&mut self, backlog: &mut Backlog, is_quiet: bool, now: Instant) -> bool {
-        let Some(Isolation { since, stage, .. }) = self.isolation else { return false };
+        let Some(Isolation { since, stage, suspicion }) = self.isolation else { return false };
         let is_drained = is_quiet && self.standing != Standing::Shared && !backlog.has_prime_suspect();
         match stage {
             Stage::Alone { until, .. } if now < until => return true,
-            Stage::Draining if !is_drained && now < after(since, CLEARING_LIMIT) => return true,
+            Stage::Draining if !is_drained && now < after(since, suspicion.clearing_limit()) => return true,
             Stage::Draining => self.isolation = None,
             Stage::Alone { .. } | Stage::Survived => {
                 self.isolation = None;

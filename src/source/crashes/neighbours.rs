@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::sync::Notify;
 
-use super::{CLEARING_LIMIT, Suspicion};
+use super::suspicion::{CLEARING_LIMIT, Suspicion};
 use crate::clock::{Clock, within};
 
 #[derive(Default)]

@@ -9,10 +9,13 @@ use crate::message::Message;
 use crate::source::Capabilities;
 
 /// The longest wait for other handlers before a suspect starts. They may hang.
-pub(crate) const CLEARING_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const CLEARING_LIMIT: Duration = Duration::from_secs(30);
 
 /// The time after which other messages start beside a suspect.
 const ALONE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Replaces both limits where deploys are the usual reason for a suspicion. It also bounds the sum of such isolations.
+const BRIEF_LIMIT: Duration = Duration::from_secs(10);
 
 /// The number of innocent suspects after which the weakest suspicion no longer isolates a message.
 const INNOCENTS: u32 = 32;
@@ -25,6 +28,8 @@ pub(crate) const MAX_SET_ASIDE: usize = 32;
 pub(crate) enum Suspicion {
     /// It was in flight during this number of crashes.
     Crashes(u32),
+    /// It was in flight during many crashes or deploys, which its queue counts alike.
+    Restarts,
     /// It has been delivered before, and the queue does not show whether crashes were the reason.
     Uncounted,
     /// Its crash would count against a prime suspect that waits behind it.
@@ -48,9 +53,19 @@ impl Suspicion {
     pub(crate) fn without_dead_letters(self) -> Option<Self> {
         match self {
             Self::Crashes(crashes) => Some(Self::Crashes(crashes.min(Message::PRIME_SUSPECT - 1))),
-            Self::Uncounted => Some(self),
+            Self::Restarts | Self::Uncounted => Some(self),
             Self::Bystander => None,
         }
+    }
+
+    /// Returns the suspicion in a queue that counts each deploy as a crash, and dead-letters nothing for them.
+    pub(crate) fn with_counted_deploys(self) -> Option<Self> {
+        (self != Self::Bystander).then_some(Self::Restarts)
+    }
+
+    /// Returns the longest wait for other handlers before this suspect starts.
+    pub(crate) fn clearing_limit(self) -> Duration {
+        if self == Self::Restarts { BRIEF_LIMIT } else { CLEARING_LIMIT }
     }
 
     pub(crate) fn is_prime(self) -> bool {
@@ -61,8 +76,13 @@ impl Suspicion {
     ///
     /// A long job would otherwise share each crash of the next suspect. So a prime suspect gets from 2 to 32 minutes.
     pub(crate) fn time_alone(self) -> Duration {
-        let Self::Crashes(crashes) = self else { return ALONE_LIMIT };
-        ALONE_LIMIT * (1 << crashes.saturating_sub(Message::PRIME_SUSPECT - 1).min(5))
+        match self {
+            Self::Crashes(crashes) => {
+                ALONE_LIMIT * (1 << crashes.saturating_sub(Message::PRIME_SUSPECT - 1).min(5))
+            }
+            Self::Restarts => BRIEF_LIMIT,
+            Self::Uncounted | Self::Bystander => ALONE_LIMIT,
+        }
     }
 }
 
@@ -81,6 +101,7 @@ impl IsolationBudget {
         match suspicion {
             _ if suspicion.is_prime() => true,
             Suspicion::Crashes(crashes) => self.innocents < INNOCENTS << (crashes - Message::SUSPICIOUS),
+            Suspicion::Restarts => self.innocents < INNOCENTS && self.time < BRIEF_LIMIT,
             Suspicion::Uncounted => self.innocents < INNOCENTS && self.time < ALONE_LIMIT,
             Suspicion::Bystander => self.time < ALONE_LIMIT * 5,
         }
