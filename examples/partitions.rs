@@ -71,7 +71,7 @@ pub(crate) async fn serve(
         give_up_surplus(&mut partitions, count_replicas(&replicas, broker.clock().now())).await;
         let joined = join_missing(broker, &handler, &mut partitions).await;
         if let Err(error) = joined.and(broker.broadcast(REPLICAS, announcement.clone()).await) {
-            eprintln!("trying again: {error}");
+            tracing::warn!(%error, "could not join all partitions; trying again");
         }
     }
     let consumers = partitions.values().map(|partition| &partition.consumer);
