@@ -73,6 +73,30 @@ async fn one_delete_frees_all_its_keys_in_each_queue() {
 }
 
 #[tokio::test]
+async fn serializable_acks_of_distinct_keys_all_commit() {
+    let (_, url) = new_database("serializable_acks").await;
+    let owner = migrate(&url).await;
+    owner.batch_execute("INSERT INTO windlass.queues (name, max_per_key) VALUES ('a', 1)").await.unwrap();
+    fill(&owner, "a", 3, 3).await;
+    owner.batch_execute("SELECT windlass.promote('a', false)").await.unwrap();
+    let mut handlers = Vec::new();
+    for row in owner.query("SELECT ctid::text FROM windlass.messages", &[]).await.unwrap() {
+        let handler = connect(&url).await;
+        let place: &str = row.get(0);
+        let ack = format!(
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; SET LOCAL enable_seqscan = off;
+            DELETE FROM windlass.messages WHERE ctid = '{place}'"
+        );
+        handler.batch_execute(&ack).await.unwrap();
+        handlers.push(handler);
+    }
+    for handler in handlers.iter().rev() {
+        handler.batch_execute("COMMIT").await.unwrap();
+    }
+    assert_eq!(owner.query("SELECT FROM windlass.notes WHERE queue = 'a'", &[]).await.unwrap().len(), 3);
+}
+
+#[tokio::test]
 async fn a_delete_from_a_partition_and_a_move_to_another_one_free_the_key() {
     let (_, url) = new_database("keyed_partitions").await;
     let owner = migrate(&url).await;
@@ -83,13 +107,19 @@ async fn a_delete_from_a_partition_and_a_move_to_another_one_free_the_key() {
         CREATE TABLE windlass.orders PARTITION OF windlass.messages FOR VALUES IN ('orders');
         CREATE TABLE windlass.others PARTITION OF windlass.messages DEFAULT";
     owner.batch_execute(partition).await.unwrap();
+    let copied_trigger = "CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
+        REFERENCING OLD TABLE AS removed FOR EACH STATEMENT EXECUTE FUNCTION windlass.free_keys()";
+    owner.batch_execute(copied_trigger).await.unwrap();
     let broker = windlass::open(&url).await.unwrap();
     broker.migrate().await.unwrap();
     broker.convert_queue("orders", Some(1)).await.unwrap();
     let trial = Trial::open(&broker, "orders").await;
     trial.publish(&["a1", "a2", "a3", "a4"]).await;
     let _first = trial.expect(["a1"]).await;
-    owner.batch_execute("DELETE FROM windlass.orders WHERE id = 'a1'").await.unwrap();
+    owner.batch_execute("BEGIN; DELETE FROM windlass.orders WHERE id = 'a1'").await.unwrap();
+    let notes = owner.query("SELECT FROM windlass.notes WHERE queue = 'orders'", &[]).await.unwrap();
+    assert_eq!(notes.len(), 1, "without a note, the key would wait for a recheck");
+    owner.batch_execute("COMMIT").await.unwrap();
     let [second] = trial.expect(["a2"]).await;
     trial.source.nack(second, Nack::dead_letter("test")).await.unwrap();
     trial.drain(&["a3", "a4"]).await;

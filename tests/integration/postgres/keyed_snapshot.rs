@@ -11,6 +11,7 @@ use crate::support::{Server, receive, until};
 use crate::work::{hold_snapshot, pages};
 use crate::{connect, migrate, new_database, start_server, url};
 
+const PROMOTE: &str = "SELECT windlass.promote('orders', false)";
 const PROMOTIONS: &str = "%FROM windlass.promote%";
 
 keyed_tests!(with_heads_at_each_step());
@@ -105,7 +106,7 @@ impl Aged {
     /// Publishes and acks messages of the key `a`, until it has a head.
     async fn pass_messages(&self) {
         let pass = format!(
-            "{}; SELECT windlass.promote('orders', false); DELETE FROM windlass.messages WHERE id = 'passing' AND turn = 0",
+            "{}; {PROMOTE}; DELETE FROM windlass.messages WHERE id = 'passing' AND turn = 0",
             publish("orders", "passing")
         );
         for _ in 0..50 {
@@ -113,6 +114,19 @@ impl Aged {
         }
         assert_eq!(self.count("windlass.messages WHERE id = 'passing'").await, 0);
         assert_eq!(self.count("windlass.key_heads WHERE message_key = 'a'").await, 1);
+    }
+
+    /// Leaves the delayed message `a1` due, and before the head of its key.
+    async fn pass_a_delayed_message(&self) {
+        let delayed =
+            r#"SELECT windlass.publish('orders', '', 'a1', '{"headers": {"windlass-key": "a"}}', 3600)"#;
+        self.owner.batch_execute(delayed).await.unwrap();
+        self.pass_messages().await;
+        // Without triggers, this leaves no new note, as if the hour had passed.
+        let end_delay = "SET LOCAL session_replication_role = replica;
+            UPDATE windlass.messages SET due_at = windlass.parked(now());
+            UPDATE windlass.notes SET due_at = now() WHERE due_at > now()";
+        self.owner.batch_execute(end_delay).await.unwrap();
     }
 
     async fn count(&self, rows: &str) -> i64 {
@@ -150,21 +164,53 @@ async fn a_slow_commit_with_more_notes_than_a_head_follows_is_not_overtaken() {
 #[tokio::test]
 async fn a_delayed_message_from_before_the_head_holds_its_key() {
     let aged = Aged::new(1).await;
-    let delayed =
-        r#"SELECT windlass.publish('orders', '', 'a1', '{"headers": {"windlass-key": "a"}}', 3600)"#;
-    aged.owner.batch_execute(delayed).await.unwrap();
-    aged.pass_messages().await;
-    // Without triggers, this leaves no new note, as if the hour had passed.
-    let end_delay = "SET session_replication_role = replica;
-        UPDATE windlass.messages SET due_at = windlass.parked(now());
-        UPDATE windlass.notes SET due_at = now() WHERE due_at > now()";
-    aged.owner.batch_execute(end_delay).await.unwrap();
+    aged.pass_a_delayed_message().await;
     let trial = Trial::open(&aged.broker, "orders").await;
     let [first] = trial.expect(["a1"]).await;
     trial.publish(&["a2"]).await;
     trial.expect([]).await;
     trial.ack(first).await;
     trial.drain(&["a2"]).await;
+}
+
+/// Each import has fewer notes than a head follows, but both together have more.
+#[tokio::test]
+async fn a_delayed_message_holds_its_key_if_an_import_commits_while_it_gets_its_turn() {
+    let aged = Aged::new(1).await;
+    aged.pass_a_delayed_message().await;
+    let importer = connect(&url(&aged.server)).await;
+    fill(&importer, "orders", 30_000, 30_000).await;
+    importer.batch_execute("BEGIN; LOCK windlass.key_heads").await.unwrap();
+    fill(&importer, "orders", 30_000, 30_000).await;
+    let promoter = connect(&url(&aged.server)).await;
+    let commit = async {
+        until("the call waits", async || aged.count("pg_locks WHERE NOT granted").await == 1).await;
+        importer.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(promoter.batch_execute(PROMOTE), commit).0.unwrap();
+    importer.batch_execute(&publish("orders", "a2")).await.unwrap();
+    importer.batch_execute(PROMOTE).await.unwrap();
+    assert_eq!(aged.count("windlass.messages WHERE message_key = 'a' AND turn = 0").await, 1);
+}
+
+/// While the consumers have used another server, logical replication has brought messages whose notes are gone.
+#[tokio::test]
+async fn a_head_from_before_a_failback_hides_no_message() {
+    let aged = Aged::new(1).await;
+    aged.pass_messages().await;
+    let advance = "SELECT windlass.advance_keys('orders', '{a}', now())";
+    aged.owner.batch_execute(&format!("{PROMOTE}; {advance}")).await.unwrap();
+    let replicate = format!(
+        "{}; SET LOCAL session_replication_role = replica;
+        DELETE FROM windlass.notes;
+        UPDATE windlass.messages SET turn = 0, due_at = now();
+        UPDATE windlass.heads SET written_by = DEFAULT, written_at = written_at - interval '5 min'",
+        publish("orders", "a1")
+    );
+    aged.owner.batch_execute(&replicate).await.unwrap();
+    aged.owner.batch_execute(&publish("orders", "a2")).await.unwrap();
+    aged.owner.batch_execute(PROMOTE).await.unwrap();
+    assert_eq!(aged.count("windlass.messages WHERE turn = 0").await, 1);
 }
 
 #[tokio::test]

@@ -95,20 +95,27 @@ async fn a_busy_keyed_queue_keeps_its_order_and_its_grants_throughout_a_migratio
     assert_eq!(handled.take(), expected);
 }
 
-/// The calls have begun with the code of version 4, and meet the notes of version 5.
 #[tokio::test]
 async fn calls_that_wait_for_a_migration_leave_no_key_without_its_turn() {
+    assert_waiting_calls_free_their_keys("keyed_waiting", "READ COMMITTED").await;
+    assert_waiting_calls_free_their_keys("keyed_repeatable", "REPEATABLE READ").await;
+}
+
+/// The calls have begun with the code of version 4, and meet the notes of version 5.
+async fn assert_waiting_calls_free_their_keys(database: &str, isolation_of_ack: &str) {
     const PROMOTE: &str = "SELECT windlass.promote('orders', false)";
     const WAITING: &str =
         "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-    let (_, url) = new_database("keyed_waiting").await;
-    let owner = create_backlog("keyed_waiting", &url).await;
+    let (_, url) = new_database(database).await;
+    let owner = create_backlog(database, &url).await;
     owner.batch_execute(PROMOTE).await.unwrap();
     let migrator = connect(&url).await;
     migrator.batch_execute(&format!("BEGIN; {}", windlass::postgres::SCHEMA)).await.unwrap();
 
-    let ack = "DELETE FROM windlass.messages WHERE turn = 0";
-    let statements = [ack].into_iter().chain([PROMOTE; 5]);
+    let ack = format!(
+        "BEGIN ISOLATION LEVEL {isolation_of_ack}; SELECT 1; DELETE FROM windlass.messages WHERE turn = 0; COMMIT"
+    );
+    let statements = [ack.as_str()].into_iter().chain([PROMOTE; 5]);
     let calls = join_all(
         statements.map(async |statement| connect(&url).await.batch_execute(statement).await.unwrap()),
     );

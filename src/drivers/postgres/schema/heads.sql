@@ -15,15 +15,14 @@ AS $$ SELECT pg_stat_get_xact_tuples_returned(to_regclass(index_name)) $$;
 
 -- Returns the head of a queue in the snapshot of the calling statement. Unless `is_usable`, it is the start of the queue.
 --
--- The arrays have each key with new notes, their lowest number, and their earliest time.
+-- The arrays have each key with new notes, their lowest number, and their earliest time. From `max_new` notes on, starting
+-- over takes less time than following them. NULL means no limit.
 CREATE OR REPLACE FUNCTION windlass.head_of(
-    wanted text, OUT is_stored bool, OUT is_usable bool,
+    wanted text, max_new int DEFAULT 50000, OUT is_stored bool, OUT is_usable bool,
     OUT seen pg_snapshot, OUT notes_from timestamptz, OUT waiting_from timestamptz,
     OUT new_keys text[], OUT new_numbers bigint[], OUT new_times timestamptz[]
 ) LANGUAGE plpgsql STABLE AS $$
 DECLARE
-    -- With more notes, starting over takes less time than following them.
-    max_new constant int := 50000;
     head record;
     earliest timestamptz;
 BEGIN
@@ -40,7 +39,8 @@ BEGIN
     SELECT *, xmin = written_by::xid AS is_original INTO head FROM windlass.heads WHERE queue = wanted
     ORDER BY written_by DESC LIMIT 1;
     is_stored := FOUND;
-    IF head.is_original IS NOT TRUE THEN
+    -- Consumers replace a head each minute. If they have used another server, logical replication has left no notes here.
+    IF head.is_original IS NOT TRUE OR head.written_at < now() - interval '2 min' THEN
         RETURN;
     END IF;
 
@@ -63,7 +63,7 @@ BEGIN
             ) AS note
         ) LIMIT max_new
     )
-    SELECT coalesce(sum(notes), 0) < max_new, min(due_at), array_agg(message_key), array_agg(number), array_agg(due_at)
+    SELECT (sum(notes) >= max_new) IS NOT TRUE, min(due_at), array_agg(message_key), array_agg(number), array_agg(due_at)
     INTO is_usable, earliest, new_keys, new_numbers, new_times FROM (
         SELECT message_key, min(number) AS number, min(due_at) AS due_at, count(*) AS notes
         FROM unseen GROUP BY message_key
@@ -80,7 +80,8 @@ CREATE OR REPLACE FUNCTION windlass.heads_of_keys(wanted text, keys text[])
 RETURNS TABLE (key text, first_number bigint, first_due timestamptz) LANGUAGE plpgsql STABLE AS $$
 DECLARE
     lowest constant bigint := -9223372036854775807 - 1;
-    head record := windlass.head_of(wanted);
+    -- `promote` has decided to keep the heads, so it must follow them, however many notes were committed since.
+    head record := windlass.head_of(wanted, NULL);
 BEGIN
     IF NOT head.is_usable THEN
         RETURN QUERY SELECT DISTINCT unnest(keys), lowest, '-infinity'::timestamptz;

@@ -11,8 +11,9 @@ alters_notes := NOT EXISTS (
 );
 -- A statement trigger would miss a delete from a single partition, and a row that moves to another one.
 is_partitioned := (SELECT relkind = 'p' FROM pg_class WHERE oid = 'windlass.messages'::regclass);
-replaces_delete_trigger := NOT is_partitioned AND EXISTS (
-    SELECT FROM pg_trigger WHERE tgrelid = 'windlass.messages'::regclass AND tgname = 'windlass_turn_delete' AND tgoldtable IS NULL
+replaces_delete_trigger := EXISTS (
+    SELECT FROM pg_trigger
+    WHERE tgrelid = 'windlass.messages'::regclass AND tgname = 'windlass_turn_delete' AND (tgoldtable IS NULL) <> is_partitioned
 );
 -- The lock on the messages also keeps their triggers away from the notes.
 alters_messages := cardinality(triggers) < 12 OR alters_notes OR replaces_delete_trigger;

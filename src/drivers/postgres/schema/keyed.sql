@@ -127,8 +127,11 @@ BEGIN
     IF NOT EXISTS (SELECT FROM removed WHERE turn = 0) THEN
         RETURN NULL;
     END IF;
-    IF EXISTS (SELECT FROM windlass.notes WHERE queue = '' AND due_at > now()) THEN
-        -- The schema has just been migrated, so `promote` may still run the code of version 4.
+    -- Just after the migration, `promote` may still run the code of version 4. An older snapshot would miss the note that says
+    -- so, and in a serializable transaction, reading it would conflict with the acks of other keys.
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
+        OR EXISTS (SELECT FROM windlass.notes WHERE queue = '' AND due_at > now())
+    THEN
         INSERT INTO windlass.notes SELECT queue, clock_timestamp(), number, message_key FROM removed WHERE turn = 0
         ON CONFLICT DO NOTHING;
     ELSE

@@ -75,6 +75,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS windlass.heads (
     notes_from timestamptz NOT NULL,
     -- No parked message has an earlier `due_at`.
     waiting_from timestamptz NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT now(),
     PRIMARY KEY (queue, written_by)
 );
 CREATE UNLOGGED TABLE IF NOT EXISTS windlass.key_heads (
