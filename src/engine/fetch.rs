@@ -12,7 +12,7 @@ use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
-use crate::clock::within;
+use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{DeadLetter, Prefetch};
@@ -57,7 +57,8 @@ impl<D: Driver> Shared<D> {
                 Box::pin(self.check_rivals()).await;
             }
             let leased_at = self.clock.now();
-            let mut fetch = pin!(self.call("receive", || self.follow(plan, limits)));
+            let mut fetch =
+                pin!(self.call("receive", || self.follow(plan, limits, after(leased_at, CALL_LIMIT))));
             match (within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await, plan) {
                 (Some(Ok(_)), Plan::SetWindow(_) | Plan::StopDeliveries) => {}
                 (Some(Ok(messages)), Plan::Fetch { max, .. }) if messages.is_empty() => {
@@ -157,9 +158,16 @@ impl<D: Driver> Shared<D> {
         })
     }
 
-    async fn follow(&self, plan: Plan, limits: Prefetch) -> Result<Vec<(Message, D::Token)>> {
+    async fn follow(
+        &self,
+        plan: Plan,
+        limits: Prefetch,
+        deadline: Instant,
+    ) -> Result<Vec<(Message, D::Token)>> {
         self.driver.prefetch_within(plan.window(), limits).await?;
         match plan {
+            // The next fetch may have begun, and its messages would overtake those of this one.
+            Plan::Fetch { .. } if self.clock.now() > deadline => Ok(Vec::new()),
             Plan::Fetch { max, bytes, .. } => self.driver.fetch_within(max, bytes).await,
             Plan::SetWindow(_) | Plan::StopDeliveries => Ok(Vec::new()),
         }

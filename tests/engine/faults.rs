@@ -707,3 +707,22 @@ async fn few_fetches_take_too_long_over_a_slow_link() {
     let (late, acked) = (late.load(SeqCst), queue.acked());
     assert!((1..10).contains(&late) && acked == 2_000, "{late} late fetches, {acked} messages acked");
 }
+
+/// Messages that the late call took would be missing from the next fetch, which runs at the same time.
+#[tokio::test]
+async fn no_fetch_follows_a_subscription_that_has_exceeded_its_time_limit() {
+    let (clock, queue) = world(1);
+    let mut driver = hooked(&queue);
+    let subscribed = clock.now() + secs(15);
+    let time = clock.clone();
+    driver.prefetch = Box::new(move |_| time.sleep_until(subscribed).boxed());
+    let fetches = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&fetches);
+    driver.fetch = Box::new(move |_| {
+        counted.fetch_add(1, SeqCst);
+        std::future::ready(()).boxed()
+    });
+    let source = engine(driver, &clock);
+    let (received, ()) = tokio::join!(source.receive(), clock.advance(secs(16)));
+    assert_eq!((received.unwrap_err().kind(), fetches.load(SeqCst)), (ErrorKind::Timeout, 0));
+}
