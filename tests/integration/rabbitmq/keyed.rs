@@ -15,6 +15,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::handler::{Handler, WithState};
 use windlass::rabbitmq::Properties;
 use windlass::source::Nack;
+use windlass::transfer::Transfer;
 use windlass::{Broker, ConsumerHandle, Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::foreign::{ALL, Foreign, NO_CONFIGURE};
@@ -278,6 +279,22 @@ async fn a_consumer_warns_if_its_broker_has_not_created_the_keyed_queue_or_its_p
         until("the message fails", async || consumer.stats().retried > 0).await;
         assert_eq!((logs.count(text), logs.count("keyed")), (1, 1), "{}", logs.text());
         consumer.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_move_out_of_a_keyed_queue_keeps_the_order_without_a_warning() {
+    let node = Node::shared().await;
+    publish(&keyed(&node.uri(), "moved-from").await, "moved-from", 20).await;
+    let owner = keyed(&node.uri(), "moved-to").await;
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let tool = windlass::open(&node.uri()).await.unwrap();
+    assert_eq!(Transfer::new(&tool, "moved-from", &tool, "moved-to").run().await.unwrap().moved, 20);
+    assert_eq!(logs.count("`create_keyed_queue`"), 0, "{}", logs.text());
+    let source = owner.source("moved-to").await.unwrap();
+    for number in 0..20 {
+        assert_eq!(receive(&source).await.message.body(), number.to_string().as_bytes());
     }
 }
 

@@ -1,5 +1,6 @@
 //! Applies the settings of `create_keyed_queue`, and warns if the queue or its messages cannot keep that promise.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Once, OnceLock};
 
 use super::RabbitDriver;
@@ -68,10 +69,11 @@ impl RabbitDriver {
         }
     }
 
-    /// Warns once if a source that keeps an order reads a keyed queue, and its program has not said so.
+    /// Warns once if a consumer that keeps an order reads a keyed queue, and its program has not said so. A tool need not.
     pub(super) fn warn_about_missing_call(&self) {
         let profile = &self.setup().profile;
-        if !self.keys.are_expected && profile.declaration.is_some() && profile.obstacle_to_keys().is_none() {
+        let has_keyed_settings = profile.declaration.is_some() && profile.obstacle_to_keys().is_none();
+        if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
                 "the queue has the settings of a keyed one, but deploys can reorder it while a key is blocked; call \
