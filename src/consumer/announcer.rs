@@ -190,7 +190,16 @@ impl Announcer<'_> {
 
     fn log_end_of_holding_back(&self, reason: StallReason, lasted: Duration) {
         let queue = &*self.control.queue;
-        tracing::info!(queue, reason = reason.name(), ?lasted, "the consumer no longer holds back");
+        if reason == StallReason::SuspectMessage {
+            tracing::info!(
+                queue,
+                reason = reason.name(),
+                ?lasted,
+                "the consumer no longer holds back; other messages start again, and any of them can cause a later crash"
+            );
+        } else {
+            tracing::info!(queue, reason = reason.name(), ?lasted, "the consumer no longer holds back");
+        }
     }
 
     fn log_holding_back(&self, reason: StallReason, is_dead_lettering: bool, now: Instant) {
@@ -228,6 +237,8 @@ impl Announcer<'_> {
     fn is_trouble(&self, reason: StallReason) -> bool {
         match reason {
             StallReason::Paused => false,
+            // Where deploys count as crashes, the warning for each suspect says so.
+            StallReason::SuspectMessage if self.control.rules.fixed_prefetch.is_some() => false,
             // Where only deliveries are counted, each message that was postponed often enough is a suspect.
             StallReason::SuspectMessage => {
                 self.control.rules.has_exact_attempts

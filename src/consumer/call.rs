@@ -66,9 +66,11 @@ impl Caller {
         contexts: &mut Batch<Context>,
     ) {
         let Some(record) = decision.record.clone() else { return };
+        let Control { queue, capabilities, rules, .. } = &*self.control;
         if let Some(suspicion) = place.suspicion {
-            let Control { queue, capabilities, rules, .. } = &*self.control;
             crashes::announce(queue, message, suspicion, *capabilities, rules.limits_deliveries);
+        } else if rules.fixed_prefetch.is_some() {
+            crashes::announce_beside_others(queue, message);
         }
         (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));

@@ -276,10 +276,14 @@ fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
     for in_flight in batch {
         // A handler whose delivery is lost fails because its token is cancelled.
         in_flight.decision.failure.take_if(|_| state.keeper.loss(in_flight.id).is_some());
-        let Decision { failure: Some(failure), settlement: Settlement::Nack(nack), .. } = &in_flight.decision
-        else {
+        let Decision { failure, settlement: Settlement::Nack(nack), .. } = &in_flight.decision else {
             continue;
         };
+        let is_postponed = in_flight.is_called() && matches!(nack, Nack::RequeueAfter { .. });
+        if (failure.is_some() || is_postponed) && control.rules.stays_in_place(in_flight) {
+            state.scheduler.note_failing_key(in_flight, nack, now);
+        }
+        let Some(failure) = failure else { continue };
         if take(&mut is_first) {
             state.watchdog.failures.note_failure(in_flight, failure, nack.delay(), now);
             if let Some(key) = in_flight.message.key_in_queue()
@@ -290,9 +294,6 @@ fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
             }
         }
         state.watchdog.failures.note_failed_message(&in_flight.message);
-        if control.rules.stays_in_place(in_flight) {
-            state.scheduler.note_failing_key(in_flight, failure, now);
-        }
     }
 }
 

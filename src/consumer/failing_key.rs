@@ -12,6 +12,8 @@ const LONGEST_TEXT: usize = 100;
 /// An ordered key whose first message waits for a retry.
 pub(super) struct FailingKey {
     pub(super) streak: Streak,
+    /// True if the program has only postponed the message, without a failure.
+    pub(super) is_postponed: bool,
     text: Option<String>,
     id: String,
     error: Cause,
@@ -20,7 +22,7 @@ pub(super) struct FailingKey {
 impl FailingKey {
     pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
         let text = text.map(|text| text.chars().take(LONGEST_TEXT).collect());
-        Self { streak, text, id: message.id().to_owned(), error: error.clone() }
+        Self { streak, is_postponed: false, text, id: message.id().to_owned(), error: error.clone() }
     }
 }
 

@@ -32,7 +32,6 @@ use self::rate::Rate;
 use self::routes::RouteOutages;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
 use self::turns::Turns;
-use super::call_failure::CallFailure;
 use super::failing_key::FailingKey;
 use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
@@ -40,7 +39,7 @@ use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::broker::Permits;
 use crate::clock::{after, earliest};
-
+use crate::source::Nack;
 use crate::source::crashes::Suspicion;
 
 /// The time between two checks whether waiting messages must return to the queue.
@@ -226,7 +225,7 @@ impl Scheduler {
 
     /// Returns true if the backlog is full, apart from the reserve for partitions that may have no messages.
     fn cannot_grow(&self) -> bool {
-        self.rules.partition_limits().map_or(self.room() == 0, |limits| {
+        self.rules.partition_limits().map_or(self.has_no_room(), |limits| {
             self.room() <= limits.reserved_messages
                 || self.backlog.bytes() + self.started_bytes >= limits.pooled_bytes
         })
@@ -243,9 +242,28 @@ impl Scheduler {
         Some(after(oldest.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
     }
 
+    /// Returns true if a new message is needed for the trial of a circuit, although retries in place are due.
+    ///
+    /// Otherwise, two keys that always fail would take turns in the trials, and keep the circuit open for good.
+    fn seeks_trial(&self) -> bool {
+        self.prefers_new_messages()
+            && self.release == Release::Idle
+            && self.free() > 0
+            && !self.backlog.has_any_key()
+            && self.backlog.has_only_retries()
+    }
+
+    /// Returns true if the next call is the trial of a circuit, and retries in place compete for it.
+    fn prefers_new_messages(&self) -> bool {
+        self.rules.order == Order::ByKeyThroughRetries
+            && self.gate.awaits_circuit()
+            && !self.isolator.is_isolating()
+    }
+
     /// Returns the number of messages that workers may wait for.
     pub(super) fn max_receiving(&self, now: Instant) -> usize {
         let (calls, size) = match self.admission(now) {
+            Admission::None | Admission::One if self.seeks_trial() => return self.room().min(1),
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolator.is_isolating() => return 0,
@@ -297,6 +315,11 @@ impl Scheduler {
             }
             _ => room,
         }
+    }
+
+    /// Returns true if no further message can arrive. A fixed prefetch also counts the messages that have started.
+    fn has_no_room(&self) -> bool {
+        self.room() == 0 || self.rules.fixed_prefetch.is_some_and(|prefetch| self.in_flight() >= prefetch)
     }
 
     /// Returns true if a call that has just started counts toward a rate limit.
@@ -402,13 +425,17 @@ impl Scheduler {
     }
 
     fn is_full(&self) -> bool {
-        self.backlog.len() > 0 && self.room() == 0
+        self.backlog.len() > 0 && self.has_no_room()
     }
 
-    /// Returns a key whose retries in place hold up other messages, here or in the queue.
+    /// Returns the key whose retries in place hold up the most messages, here or in the queue.
+    ///
+    /// The program expects a key that it has postponed to wait, but not to stop all others.
     pub(super) fn failing_key(&self) -> Option<&FailingKey> {
-        let (key, waiting) = self.backlog.failing_key()?;
-        (waiting > 0 || self.is_full()).then_some(key)
+        let is_full = self.backlog.len() > 0 && self.cannot_grow();
+        let holding =
+            self.backlog.failing_keys().filter(|(key, waiting)| is_full || *waiting > 0 && !key.is_postponed);
+        holding.max_by_key(|(_, waiting)| *waiting).map(|(key, _)| key)
     }
 
     /// Returns false if the suspicion is too weak for a further isolation.
@@ -551,6 +578,9 @@ impl Scheduler {
 
     /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
+        if self.prefers_new_messages() {
+            self.backlog.pass_retries();
+        }
         self.take_turns(now);
         self.isolate(now);
         let is_postponed = self.postpones_next();
@@ -640,9 +670,9 @@ impl Scheduler {
         self.backlog.pass_key(&in_flight.place);
     }
 
-    /// Records that a message has failed, and keeps its key.
-    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, failure: &CallFailure, now: Instant) {
-        self.backlog.note_failing_key(in_flight, failure, now);
+    /// Records that a message has failed or is postponed, and keeps its key.
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, nack: &Nack, now: Instant) {
+        self.backlog.note_failing_key(in_flight, nack, now);
     }
 
     /// Lets a finished message wait for its next call. It keeps its key.

@@ -120,6 +120,7 @@ impl Settings {
         if let Some(Internals { keys, .. }) = innermost(&*self.source).internals() {
             keys.watches_rivals.store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
             keys.is_ordered_by_key.store(rules.is_ordered_by_key, Ordering::Relaxed);
+            keys.has_partial_order.store(rules.has_partial_order(), Ordering::Relaxed);
             keys.lacks_retry_policy.store(self.retry_policy.is_none(), Ordering::Relaxed);
         }
         if !self.source.set_prefetch(prefetch(rules)) {
@@ -149,7 +150,7 @@ impl Settings {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
                 "on this keyed queue, `max_prefetch` also counts the messages that run, so it leaves workers or batches \
-                 unfilled; raise it in all replicas"
+                 unfilled; in all replicas, raise it well above `max_concurrent` times the batch size"
             );
         }
         check_retries(&*control.source, &control.retry_policy);
@@ -245,7 +246,7 @@ impl Settings {
             return rules;
         }
         Rules {
-            fixed_prefetch: Some(self.max_prefetch),
+            fixed_prefetch: Some(Prefetch::for_single_consumer(self.max_prefetch)),
             // The source holds its whole prefetch in any case, for any time.
             max_waiting_bytes: usize::MAX,
             longest_wait: None,

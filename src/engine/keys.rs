@@ -64,7 +64,8 @@ impl<D: Driver> Shared<D> {
             );
         }
         let is_first = !replace(&mut state.keys.has_fetched, true);
-        if is_first && self.keys.are_expected.load(Relaxed) && !is_keyed && !state.budget.limits.ordered {
+        let has_own_order = state.budget.limits.ordered && !self.keys.has_partial_order.load(Relaxed);
+        if is_first && self.keys.are_expected.load(Relaxed) && !is_keyed && !has_own_order {
             tracing::warn!(
                 target: LOG, queue,
                 "the broker does not hold back the later messages of a key, so workers and retries can reorder them; use a \

@@ -108,6 +108,16 @@ fn is_named_by_operator(message: &Message) -> bool {
     env::var(POISON_IDS).is_ok_and(|ids| format!(",{ids},").contains(&format!(",{},", message.stable_id())))
 }
 
+/// Names a message that is about to run, if it is a suspect for which no time of isolation is left.
+pub(crate) fn announce_beside_others(queue: &str, message: &Message) {
+    if message.unsettled_deliveries() >= Message::SUSPICIOUS {
+        tracing::debug!(
+            target: LOG, queue, id = &*message.stable_id(),
+            "a message that has waited through many restarts starts beside others"
+        );
+    }
+}
+
 /// Names a suspect that is about to run. After a crash, this is the last line of windlass in the log.
 pub(crate) fn announce(
     queue: &str,

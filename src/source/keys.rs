@@ -47,6 +47,8 @@ pub(crate) struct KeySignals {
     pub(crate) are_expected: AtomicBool,
     /// True if a consumer has `ordered_by_key`.
     pub(crate) is_ordered_by_key: AtomicBool,
+    /// True if a consumer has keys of its own, but lets retries or concurrent calls reorder their messages.
+    pub(crate) has_partial_order: AtomicBool,
     /// True if a consumer has set no retry policy, until the warning about that.
     pub(crate) lacks_retry_policy: AtomicBool,
     /// True while the broker has only messages that wait for their keys.

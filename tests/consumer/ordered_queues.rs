@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use windlass::codec::Raw;
 use windlass::consumer::{RetryPolicy, StallReason};
-use windlass::handler::Forward;
+use windlass::handler::{CircuitBreaker, Forward};
 use windlass::topology::{QueueSpec, Topology};
 use windlass::{Broker, ConsumerHandle, Context, ErrorKind, HandlerError, Message, Queue, QueueConsumer};
 
@@ -237,6 +237,78 @@ async fn on_rabbitmq_a_blocked_key_lets_others_pass_up_to_max_prefetch_and_is_th
     );
 }
 
+#[tokio::test]
+async fn a_postponed_key_is_reported_once_it_fills_the_prefetch() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    let handle = async |_: Bytes, _: Context| Err::<(), _>(HandlerError::later(secs(10)));
+    let consumer = QueueConsumer::with_codec(broker.source("work").await.unwrap(), Raw, handle);
+    let consumer = consumer.ordered_by_key().max_prefetch(100).retry_policy(endless()).start().unwrap();
+    work.publish_with_key("postponed", 50);
+    work.clock.advance(HOUR).await;
+    assert_eq!(work.warnings(), [""; 0]);
+
+    work.publish_with_key("postponed", 100);
+    work.clock.advance(MINUTE).await;
+    let stall = stall(&consumer).unwrap();
+    assert!(
+        stall.reason == StallReason::KeysBusy && stall.detail.contains(r#"the key "postponed""#),
+        "{stall:?}"
+    );
+}
+
+#[tokio::test]
+async fn on_rabbitmq_a_prefetch_that_is_full_of_failing_keys_is_reported() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    let handle = async |body: Bytes, _: Context| if body == "bad" { down() } else { Ok(()) };
+    let consumer = QueueConsumer::with_codec(broker.source("work").await.unwrap(), Raw, handle);
+    let consumer = consumer.max_concurrent(16).ordered_by_key().max_prefetch(20);
+    let consumer = consumer.retry_policy(endless()).start().unwrap();
+    for order in 0..20 {
+        assert!(stall(&consumer).is_none());
+        work.queue.publish(Message::new("good").with_key(format!("good-{order}")));
+        work.clock.advance(secs(1)).await;
+        work.queue.publish(Message::new("bad").with_key(format!("bad-{order}")));
+        work.clock.advance(MINUTE).await;
+    }
+    let stall = stall(&consumer).unwrap();
+    assert!(stall.reason == StallReason::KeysBusy && stall.detail.contains(r#"the key "bad-"#), "{stall:?}");
+}
+
+#[tokio::test]
+async fn a_consumer_whose_own_keys_let_messages_overtake_is_told_to_use_ordered_by_key() {
+    for like in ["rabbitmq", "kafka"] {
+        for is_concurrent in [false, true] {
+            let (work, broker) = keyed(like, 1).await;
+            work.queue.publish(Message::new("0").with_key("a"));
+            let consumer = QueueConsumer::new(broker.source("work").await.unwrap(), job);
+            let consumer = match is_concurrent {
+                true => consumer.max_per_key(4, |_| Some("a")).retry_in_place(),
+                false => consumer.ordered_by(|_| Some("a")),
+            };
+            let _consumer = consumer.retry_policy(endless()).start().unwrap();
+            work.clock.advance(MINUTE).await;
+            assert_eq!(work.warnings_with("`ordered_by_key`").len(), 1, "{like}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn retries_in_place_leave_the_trial_of_an_open_circuit_to_a_new_message() {
+    for (bad_keys, workers) in [(2, 1), (2, 16), (4, 16)] {
+        let (work, broker) = keyed("rabbitmq", 1).await;
+        let handle = async |body: Bytes, _: Context| if body == "bad" { down() } else { Ok(()) };
+        let consumer = QueueConsumer::with_codec(broker.source("work").await.unwrap(), Raw, handle);
+        let consumer = consumer.max_concurrent(workers).ordered_by_key().retry_policy(endless());
+        let _consumer = consumer.circuit_breaker(CircuitBreaker::after_failures(5)).start().unwrap();
+        (0..bad_keys * 3)
+            .for_each(|number| work.queue.publish(Message::new("bad").with_key(number % bad_keys)));
+        work.clock.advance(secs(20)).await;
+        (0..25).for_each(|number| work.queue.publish(Message::new("good").with_key(100 + number % 5)));
+        work.clock.advance(secs(20)).await;
+        assert_eq!(work.queue.acked(), 25, "{bad_keys} bad keys, {workers} workers");
+    }
+}
+
 /// Ends a delivery of each message without a settlement, as each deploy does on RabbitMQ.
 async fn count_restarts(work: &Workload, broker: &Broker, restarts: u32) {
     for _ in 0..restarts {
@@ -263,6 +335,24 @@ async fn on_rabbitmq_keys_that_time_out_hold_up_the_others_only_briefly_after_ma
         work.clock.advance(secs(11)).await;
         assert_eq!(work.queue.acked(), 20, "{keys} keys after {deploys} deploys");
     }
+}
+
+#[tokio::test]
+async fn on_rabbitmq_the_log_names_the_suspects_that_start_after_a_blocked_key_has_used_up_the_isolation() {
+    let (work, broker) = keyed("rabbitmq", 1).await;
+    work.queue.publish(Message::new("3600").with_id("blocked").with_key("a"));
+    work.queue.publish(Message::new("0").with_id("poison").with_key("b"));
+    count_restarts(&work, &broker, 11).await;
+    let _replica = start_replica(&broker).await;
+    work.clock.advance(secs(11)).await;
+    let log = work.logs.text();
+    let (before, after) = log.split_once("any of them can cause a later crash").expect(&log);
+    assert!(before.contains(r#"id="blocked""#) && !after.contains(r#"id="blocked""#), "{log}");
+    assert!(
+        log.lines().any(|line| line.contains("starts beside others") && line.contains(r#"id="poison""#)),
+        "{log}"
+    );
+    assert_eq!(work.warnings_with("may be killing").len(), 1, "{log}");
 }
 
 #[tokio::test]

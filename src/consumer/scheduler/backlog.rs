@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use crate::consumer::call_failure::CallFailure;
 use crate::consumer::failing_key::FailingKey;
 use crate::consumer::in_flight::{InFlight, Place, Turn};
 use crate::consumer::streak::Streak;
+use crate::source::Nack;
 use crate::source::crashes::Suspicion;
 
 type Queue = VecDeque<Box<InFlight>>;
@@ -42,7 +42,7 @@ pub(super) struct Backlog {
 struct Line {
     taken_turns: usize,
     waiting: Queue,
-    /// Set from the first failure of a retry in place until a turn of the key ends.
+    /// Set from the first retry or postponement in place until a turn of the key ends.
     failing: Option<Box<FailingKey>>,
 }
 
@@ -176,6 +176,25 @@ impl Backlog {
         Some(sizes().take(size).take_while(|other| *other == Some(size)).count())
     }
 
+    /// Returns true if messages are ready, but each of them has had a call.
+    pub(super) fn has_only_retries(&self) -> bool {
+        self.ready() > 0 && self.ready.iter().chain(&self.ready_small).all(|ready| ready.has_started)
+    }
+
+    /// Makes the oldest ready message that has had no call the next one to start.
+    pub(super) fn pass_retries(&mut self) {
+        if self.peek().is_some_and(|next| next.has_started)
+            && let Some(index) = self.ready.iter().position(|ready| !ready.has_started)
+            && let Some(mut new) = self.ready.remove(index)
+        {
+            if self.ready_small.is_empty() {
+                return self.ready.push_front(new);
+            }
+            new.place.small_batch = Some(1);
+            self.ready_small.push_front(new);
+        }
+    }
+
     /// Keeps the next message for its isolation, also when the suspect that made it a bystander has left.
     pub(super) fn pin_next(&mut self, suspicion: Suspicion) {
         if let Some(next) = self.ready_small.front_mut().or(self.ready.front_mut()) {
@@ -234,25 +253,23 @@ impl Backlog {
         self.delayed.insert((until, in_flight.place.number), in_flight);
     }
 
-    /// Records that a message has failed, and keeps its key.
-    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, failure: &CallFailure, now: Instant) {
+    /// Records that a message has failed or is postponed, and keeps its key.
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, nack: &Nack, now: Instant) {
         let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) else { return };
-        let mut streak =
-            line.failing.as_ref().map_or(Streak::new(failure.began(now)), |earlier| earlier.streak);
+        let failure = in_flight.decision.failure.as_deref();
+        let earlier = line.failing.as_deref();
+        let since = failure.map_or(now, |failure| failure.began(now));
+        let mut streak = earlier.map_or(Streak::new(since), |earlier| earlier.streak);
         streak.extend(in_flight.decision.began, now);
-        line.failing = Some(Box::new(FailingKey::new(
-            in_flight.key_text.as_deref(),
-            &in_flight.message,
-            &failure.cause,
-            streak,
-        )));
+        let cause = failure.map_or(nack.cause(), |failure| &failure.cause);
+        let mut key = FailingKey::new(in_flight.key_text.as_deref(), &in_flight.message, cause, streak);
+        key.is_postponed = failure.is_none() && earlier.is_none_or(|earlier| earlier.is_postponed);
+        line.failing = Some(Box::new(key));
     }
 
-    /// Returns the failing key for which most messages wait, and their number.
-    pub(super) fn failing_key(&self) -> Option<(&FailingKey, usize)> {
-        let failing =
-            self.lines.values().filter_map(|line| Some((line.failing.as_deref()?, line.waiting.len())));
-        failing.max_by_key(|(_, waiting)| *waiting)
+    /// Returns the failing keys, each with the number of messages that wait for it.
+    pub(super) fn failing_keys(&self) -> impl Iterator<Item = (&FailingKey, usize)> {
+        self.lines.values().filter_map(|line| Some((line.failing.as_deref()?, line.waiting.len())))
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {

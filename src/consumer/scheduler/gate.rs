@@ -131,6 +131,11 @@ impl Gate {
         self.readiness != Readiness::Proven || self.circuit.is_some()
     }
 
+    /// Returns true if a circuit is not closed, and nothing else holds up its trial.
+    pub(super) fn awaits_circuit(&self) -> bool {
+        self.circuit.is_some() && self.mode == Mode::Running && self.readiness != Readiness::NotReady
+    }
+
     /// Returns the next time at which a reason to keep the gate closed ends by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let trial = self.trial.as_ref().filter(|_| self.needs_trial()).map(|trial| trial.until);

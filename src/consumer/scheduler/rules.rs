@@ -55,6 +55,11 @@ impl Rules {
         })
     }
 
+    /// Returns true if the consumer has keys, but lets retries or concurrent calls reorder their messages.
+    pub(in crate::consumer) fn has_partial_order(&self) -> bool {
+        self.order == Order::ByKey || self.per_key > 1
+    }
+
     /// Returns true if later messages of the key must not start before this one.
     pub(in crate::consumer) fn keeps_order(&self, in_flight: &InFlight) -> bool {
         self.per_key == 1 && in_flight.place.key.is_some() || self.retries_in_place(in_flight)

@@ -270,11 +270,9 @@ impl Planner {
     /// with the messages that are needed at once.
     pub(super) fn first_fixed_limit(&self, demand: Credit, situation: Situation<'_>) -> usize {
         if self.tenure == Tenure::Keyed {
-            return demand
-                .limits
-                .of_single_consumer
-                .unwrap_or(Prefetch::DEFAULT_MAX)
-                .clamp(1, HIGHEST_PREFETCH);
+            return Prefetch::for_single_consumer(
+                demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX),
+            );
         }
         let Credit { count, limits } = self.allow(demand, situation);
         let limit = if may_grow(situation.profile, limits) { count } else { largest(limits).max(count) };
