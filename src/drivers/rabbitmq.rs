@@ -26,6 +26,7 @@ mod lanes;
 mod last_deliveries;
 mod marker;
 mod message;
+mod new_queues;
 mod object;
 mod options;
 mod outgoing;

@@ -45,6 +45,12 @@ struct RabbitBackend {
 }
 
 impl RabbitBackend {
+    async fn publish_delayed(&self, wait: &Wait<'_>, message: &Message) -> Result<()> {
+        let queue = &wait.queue();
+        let publish = move |message| async move { self.client.publish(queue, &message).await };
+        self.client.publish_to_new_queue(Some(wait), message, publish).await
+    }
+
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
     async fn open_exclusive(&self, queue: String, access: Access) -> Result<Arc<dyn MessageSource>> {
         let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
@@ -116,14 +122,13 @@ impl BuiltinBackend for RabbitBackend {
         check_priority(queue, &message, || self.client.is_keyed(queue))?;
         let Some(delay) = delay else { return self.client.publish(queue, &message).await };
         let wait = Wait::new(delay, queue, None);
-        let name = wait.queue();
-        match self.client.publish(&name, &message).await {
+        match self.publish_delayed(&wait, &message).await {
             Err(error) if error.kind() == ErrorKind::Unroutable => {
                 if !self.client.may_exist("publish", queue).await? {
                     return Err(error);
                 }
-                self.client.declare(&name, Some(&wait)).await?;
-                self.client.publish(&name, &message).await
+                self.client.declare(&wait.queue(), Some(&wait)).await?;
+                self.publish_delayed(&wait, &message).await
             }
             published => published,
         }

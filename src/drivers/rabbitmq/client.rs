@@ -12,6 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::channel::Channel;
 use super::connection::Connection;
 use super::errors::{classify, lacks_permission};
+use super::new_queues::FirstConfirms;
 use super::probes::Probes;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
@@ -34,6 +35,7 @@ pub(super) struct Client {
     /// The existing queues with other settings that `create_queue` has accepted. The broker logs each step of an
     /// inspection, so their sources start from these results.
     pub(super) accepted: Mutex<HashMap<String, Profile>>,
+    pub(super) first_confirms: FirstConfirms,
 }
 
 impl Client {

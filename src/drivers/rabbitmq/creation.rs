@@ -113,6 +113,7 @@ impl Client {
     /// Creates a wait queue or a dead-letter queue if it is missing.
     pub(super) async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
         short("the name of the queue", queue)?;
+        self.forget_wait_queue(queue);
         let spec = match wait {
             Some(wait) => {
                 let arguments = wait.arguments(HeaderValue::I64, |text| text.into());

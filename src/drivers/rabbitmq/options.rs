@@ -101,6 +101,7 @@ impl RabbitMq {
                 recovery_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&recovery).run(dialer))),
                 recovery,
                 accepted: Mutex::default(),
+                first_confirms: Default::default(),
             };
             Ok(super::broker(client).with_compression(self.endpoint.compression))
         })

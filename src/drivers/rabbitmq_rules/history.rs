@@ -109,7 +109,7 @@ pub(crate) fn add_history(
     if let Some(delay) = deaths.first().filter(|death| death.ends_a_delay()) {
         message = message.with_ready_at(Some(delay.at()));
     }
-    if from.has_dead_letters {
+    if from.has_dead_letters || destination_of(from.queue).is_some() {
         withhold_expiration(&mut properties, &mut headers);
     }
     if !headers.is_empty() {

@@ -17,7 +17,8 @@ pub(crate) fn withheld_headers(message: &Message) -> impl Iterator<Item = (&'sta
     named.filter_map(|(name, value)| Some((name, value?)))
 }
 
-/// Moves the expiration of a dead letter into its header. After a redrive, that timer would delete the only copy.
+/// Moves the expiration of a dead letter or a delayed message into its header. After a redrive or a move, that timer would
+/// delete the only copy.
 pub(super) fn withhold_expiration(properties: &mut Properties, headers: &mut Headers) {
     let [name, ..] = Message::WITHHELD;
     if let Some(expiration) = properties.for_copies.expiration.take() {

@@ -39,6 +39,11 @@ impl<'a> Wait<'a> {
         }
     }
 
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn delay(&self) -> Duration {
+        Duration::from_millis(self.delay)
+    }
+
     pub(crate) fn is_temporary(&self) -> bool {
         self.connection.is_some()
     }
