@@ -26,7 +26,6 @@ mod lanes;
 mod last_deliveries;
 mod marker;
 mod message;
-mod new_queues;
 mod object;
 mod options;
 mod outgoing;
@@ -42,6 +41,7 @@ mod requeues;
 mod returns;
 mod subscription;
 mod topic;
+mod wait_queues;
 
 pub use config::Config;
 pub(crate) use config::DIALECT;

@@ -48,7 +48,7 @@ impl RabbitBackend {
     async fn publish_delayed(&self, wait: &Wait<'_>, message: &Message) -> Result<()> {
         let queue = &wait.queue();
         let publish = move |message| async move { self.client.publish(queue, &message).await };
-        self.client.publish_to_new_queue(Some(wait), message, publish).await
+        self.client.publish_to_wait_queue(wait, message, publish).await
     }
 
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.

@@ -12,7 +12,7 @@ use crate::broker_with;
 use crate::support::rabbit::stored::{
     ATTEMPT_2, assert_published, assert_reads_both_formats, assert_stored, dead_letter, store, take,
 };
-use crate::support::rabbit::{Node, QueueType, Raw};
+use crate::support::rabbit::{Node, QueueType, Raw, Series};
 use crate::support::stored::{assert_order, cause, nack_next, order, recent};
 use crate::support::{bounded, receive, until};
 
@@ -35,6 +35,12 @@ fn wait_arguments(queue: &str, milliseconds: i64) -> FieldTable {
 fn with_delivery_limit(mut arguments: FieldTable) -> FieldTable {
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(1_000_000));
     arguments
+}
+
+fn without_expiration(properties: &BasicProperties) -> BasicProperties {
+    let mut fields = serde_json::to_value(properties).unwrap();
+    fields["expiration"].take();
+    serde_json::from_value(fields).unwrap()
 }
 
 #[tokio::test]
@@ -73,7 +79,12 @@ async fn messages_and_retries_are_written_as_in_both_formats() {
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry_after(Duration::from_secs(3_500), "test")).await;
-    let retry = take(&raw, "stored.wait.3600000").await;
+    let mut retry = take(&raw, "stored.wait.3600000").await;
+    if node.series() < Series(4, 3) {
+        // The broker removes the expiration when the wait ends, so no release reads it.
+        assert_eq!(retry.properties.expiration().as_ref().map(|text| text.as_str()), Some("3600000"));
+        retry.properties = without_expiration(&retry.properties);
+    }
     assert_stored(&retry, ATTEMPT_2);
     assert_eq!(retry.header("windlass-counted-for"), Some(&AMQPValue::LongString("2 0 stored".into())));
 }

@@ -82,21 +82,19 @@ impl RabbitDriver {
             self.declare(queue, wait).await?;
         }
         let is_ours = wait.is_some() || queue != self.queue() && !self.setup().dead_letters.is_chosen;
-        if !is_ours {
-            return self.publish_copy(Target::Queue(queue), copy).await;
-        }
-        match self.publish_to_own_queue(queue, wait, copy).await {
-            Err(error) if error.kind() == ErrorKind::Unroutable => {
+        match self.publish_to_queue(queue, wait, copy).await {
+            Err(error) if error.kind() == ErrorKind::Unroutable && is_ours => {
                 self.declare(queue, wait).await?;
-                self.publish_to_own_queue(queue, wait, copy).await
+                self.publish_to_queue(queue, wait, copy).await
             }
             published => published,
         }
     }
 
-    async fn publish_to_own_queue(&self, queue: &str, wait: Option<&Wait<'_>>, copy: &Message) -> Result<()> {
+    async fn publish_to_queue(&self, queue: &str, wait: Option<&Wait<'_>>, copy: &Message) -> Result<()> {
+        let Some(wait) = wait else { return self.publish_copy(Target::Queue(queue), copy).await };
         let publish = move |copy| async move { self.publish_copy(Target::Queue(queue), &copy).await };
-        self.client.publish_to_new_queue(wait, copy, publish).await
+        self.client.publish_to_wait_queue(wait, copy, publish).await
     }
 
     pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Publishes to the wait queues and dead-letter queues, which another copy or replica may be creating at the same moment.
+//! Publishes to a wait queue, which another copy or replica may be creating at the same moment.
 //!
 //! RabbitMQ makes a quorum queue routable, then starts its members, and only then applies its arguments.
 
@@ -32,24 +32,24 @@ impl FirstConfirms {
 
 impl Client {
     /// Calls `publish` until a queue that is still starting takes the message.
-    pub(super) async fn publish_to_new_queue<F: Future<Output = Result<()>>>(
+    pub(super) async fn publish_to_wait_queue<F: Future<Output = Result<()>>>(
         &self,
-        wait: Option<&Wait<'_>>,
+        wait: &Wait<'_>,
         message: &Message,
         publish: impl Fn(Message) -> F,
     ) -> Result<()> {
-        let wait = wait.filter(|wait| self.may_lack_ttl(wait));
-        let message = match wait {
+        let may_lack_ttl = self.may_lack_ttl(wait);
+        let message = match may_lack_ttl {
             // With a shorter time, it could expire before the queue has its dead-letter exchange.
-            Some(wait) => message.clone().with_expiration(wait.delay().max(SETUP_TIME)),
-            None => message.clone(),
+            true => message.clone().with_expiration(wait.delay().max(SETUP_TIME)),
+            false => message.clone(),
         };
         let mut pauses = PAUSES.into_iter();
         while let Err(error) = publish(message.clone()).await {
             let Some(pause) = pauses.next().filter(|_| self.is_nack(&error)) else { return Err(error) };
             SystemClock.sleep(pause).await;
         }
-        if let Some(wait) = wait {
+        if may_lack_ttl {
             self.first_confirms.lock().entry(wait.queue()).or_insert_with(|| SystemClock.now());
         }
         Ok(())
