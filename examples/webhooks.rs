@@ -1,6 +1,6 @@
-//! Delivers webhooks: at most 100 a second, 3 at once for each tenant, and later if the receiver asks for that.
+//! Delivers webhooks: at most 100 a second, 3 at once for each tenant, and none to a tenant during its `Retry-After`.
 //!
-//! Both limits live in the broker, so they hold for any number of replicas.
+//! The limits and the pauses live in the broker, so they hold for any number of replicas.
 //!
 //! `tests/project/webhooks.rs` tests `serve` on a controlled clock.
 
@@ -11,10 +11,13 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::routing::get;
+use windlass::broker::SharedLimit;
 use windlass::consumer::RetryPolicy;
 use windlass::handler::WithState;
 use windlass::source::Health;
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Queue, QueueConsumer};
+
+const SECOND: Duration = Duration::from_secs(1);
 
 /// The time for which a failed message is retried.
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -30,17 +33,38 @@ pub(crate) struct Webhook {
 /// The status of a response, and its header `Retry-After`.
 pub(crate) type Response = (u16, Option<Duration>);
 
-/// The state that all calls share: your HTTP client.
+/// Your HTTP client.
 pub(crate) trait Client: Send + Sync + 'static {
     fn post(&self, webhook: &Webhook) -> impl Future<Output = std::io::Result<Response>> + Send;
 }
 
-async fn deliver(client: Arc<impl Client>, webhook: Webhook, context: Context) -> Result<(), HandlerError> {
-    let (status, retry_after) = client.post(&webhook).await?;
+/// The state that all calls share.
+struct Sender<C> {
+    broker: Broker,
+    /// The rate of all tenants together.
+    limit: SharedLimit,
+    client: Arc<C>,
+}
+
+async fn deliver(
+    sender: Arc<Sender<impl Client>>,
+    webhook: Webhook,
+    context: Context,
+) -> Result<(), HandlerError> {
+    // The pause is that of a limit with the tenant's name, so it holds up no other tenant.
+    let tenant = context.message().key().unwrap_or_default();
+    let own_limit = sender.broker.shared_limit(&format!("webhooks/{tenant}"), 100, SECOND).await?;
+    if let Some(left) = own_limit.paused_for().await? {
+        return Err(HandlerError::later(left)); // uses no attempt
+    }
+    // On the consumer, this limit would also count the messages that were just postponed.
+    sender.limit.acquire().await?;
+
+    let (status, retry_after) = sender.client.post(&webhook).await?;
     context.set_field("status", status);
     match (status, retry_after) {
         (200..300, _) => Ok(()),
-        (429 | 503, Some(delay)) => Err(HandlerError::later(delay)), // uses no attempt
+        (429 | 503, Some(delay)) => Err(HandlerError::later(own_limit.pause(delay).await?)),
         (404 | 410, _) => Err(HandlerError::terminal("the receiver is gone")),
         _ => Err(HandlerError::failed(format!("status {status}"))),
     }
@@ -52,11 +76,11 @@ pub(crate) async fn serve(
     client: Arc<impl Client>,
 ) -> anyhow::Result<(ConsumerHandle, axum::Router)> {
     broker.create_keyed_queue(WEBHOOKS.name(), 3).await?;
-    let limit = broker.shared_limit("webhooks", 100, Duration::from_secs(1)).await?;
-    let consumer = QueueConsumer::open(broker, &WEBHOOKS, WithState::new(client, deliver))
+    let limit = broker.shared_limit("webhooks", 100, SECOND).await?;
+    let sender = Arc::new(Sender { broker: broker.clone(), limit, client });
+    let consumer = QueueConsumer::open(broker, &WEBHOOKS, WithState::new(sender, deliver))
         .await?
         .max_concurrent(32)
-        .shared_limit(limit)
         .timeout(Duration::from_secs(10))
         .retry_policy(RetryPolicy::for_up_to(DAY))
         .on_event(|event| println!("{event}"))

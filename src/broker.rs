@@ -48,7 +48,7 @@ pub use once::{Once, Published};
 pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 pub use shared_limit::SharedLimit;
-pub(crate) use shared_limit::{Grant, Permits, Reservation};
+pub(crate) use shared_limit::{Grant, Hindrance, Pause, Permits, Reservation, Schedule};
 pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
 
 use self::caveats::Caveats;

@@ -229,7 +229,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// - `max_concurrent` is 0 or over 65,536.
     /// - `max_per_key`, `timeout`, `stop_when_idle`, a part of `rate_limit` or a delay of the retry policy is 0.
     /// - `max_per_key` is set twice, or together with `ordered_by`.
-    /// - `shared_limit` is set twice.
+    /// - Two shared limits have the same name.
     /// - `retry_in_place` is set without keys.
     /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
     pub fn start(self) -> Result<ConsumerHandle> {
@@ -305,8 +305,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 
     /// Counts each call of the handler toward a limit that [all its users share](crate::guide::limits#share-a-rate-limit).
     ///
-    /// While the store of the limit is away, no call starts, and the consumer reports a stall. A
-    /// [`rate_limit`](Self::rate_limit) applies in addition.
+    /// Call it again to obey [several limits](crate::guide::limits#combine-limits). While the store of a limit is
+    /// unreachable, no call starts, and the consumer reports a stall. A [`rate_limit`](Self::rate_limit) applies in addition.
     pub fn shared_limit(mut self, limit: SharedLimit) -> Self {
         self.settings.shared_limits.push(limit);
         self

@@ -11,6 +11,7 @@ mod headers;
 mod id;
 mod jitter;
 mod key;
+mod latest;
 mod recent;
 mod returns;
 mod route;
@@ -153,12 +154,13 @@ impl Message {
     }
 
     /// Prepares a stored message for another publish, so that neither a broker nor a handler takes it for a duplicate.
+    /// The copy is old, so it replaces no other message.
     pub(crate) fn into_copy(self) -> Self {
         let message = match self.is_unnamed() {
             true => self.with_derived_id(Uuid::new_v4().to_string(), &Identity::None),
             false => self,
         };
-        message.edit(|content| content.is_copy = true)
+        message.without_latest().edit(|content| content.is_copy = true)
     }
 
     pub(crate) fn is_copy(&self) -> bool {

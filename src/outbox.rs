@@ -42,7 +42,8 @@
 //! the key of `ordered_by` stays in the outbox.
 //!
 //! In a [keyed queue](crate::guide::keyed_queues) with a limit of 1, that order holds with any number of relays, and through
-//! their crashes. Only a duplicate can arrive after a later message.
+//! their crashes. Only a duplicate can arrive after a later message. Only such an outbox passes on the mark of
+//! [`Message::latest_only`], and only for a message that is ordered by its own key.
 //!
 //! In a plain queue, it holds only while a single relay runs without a crash, and the relay warns when it sees another. It
 //! also reads at most 2,000 messages past those that wait. To convert such an outbox, run

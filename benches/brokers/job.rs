@@ -37,6 +37,8 @@ pub(crate) enum Task {
     KeyBacklog(Traffic),
     /// Consumes under a shared limit, until the input ends.
     SharedLimit(Traffic),
+    /// Calls `acquire` of a shared limit in several tasks, for this long.
+    Acquire(Duration),
     /// Waits for one message on each of this many queues.
     Idle(usize),
     /// Opens several queues, one after the other.
@@ -121,6 +123,7 @@ impl Job {
             Task::KeyLatency(traffic, time) => keyed::run_latency(self, traffic, time).boxed_local(),
             Task::KeyBacklog(traffic) => keyed::run_backlog(self, traffic).boxed_local(),
             Task::SharedLimit(traffic) => shared_limit::run(self, traffic).boxed_local(),
+            Task::Acquire(time) => shared_limit::run_acquire(self, time).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),
             #[cfg(feature = "kafka")]
             Task::Start => crate::workloads::clients::run_start(self).boxed_local(),

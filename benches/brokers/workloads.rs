@@ -205,7 +205,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "shared-limit",
-        summary: "calls of 1, 3 and 10 processes that share a limit of 100 a second",
+        summary: "calls of 1, 3 and 10 processes that share a limit of 100 a second, and of `acquire`",
         runs_on: coordinates_consumers,
         measure: |stage| Box::pin(shared_limit::measure(stage)),
     },

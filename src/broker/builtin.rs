@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Change, Grant, Hold, Key, LiveFacts, Migration, Reservation, Survey};
+use super::{Change, Grant, Hold, Key, LiveFacts, Migration, Pause, Reservation, Survey};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::SourceOptions;
@@ -33,6 +33,7 @@ pub(crate) trait PrivateMethods: Sync {
     fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>>;
     fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>>;
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>>;
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>>;
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>>;
     fn ping(&self) -> BoxFuture<'_, Result<()>>;
     fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<Survey>>;

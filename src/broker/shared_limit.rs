@@ -1,42 +1,51 @@
 //! A rate limit that processes share through a broker.
 
+mod acquire;
+mod pause;
 mod permits;
+mod refusal;
 mod schedule;
+mod slots;
+mod spacing;
+mod store_clock;
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 pub(crate) use self::permits::Permits;
-pub(crate) use self::schedule::{Grant, Reservation};
+pub(crate) use self::refusal::Hindrance;
+pub(crate) use self::schedule::{Grant, Pause, Reservation, Schedule};
 
-use self::permits::{Slots, StoreClock};
-use self::schedule::Spacing;
+use self::acquire::Callers;
+use self::slots::{Reply, Slots};
+use self::spacing::Spacing;
+use self::store_clock::StoreClock;
 use super::Broker;
-use crate::backoff::Backoff;
-use crate::clock::{Clock, LONGEST_WAIT, after};
+use crate::clock::{Clock, LONGEST_WAIT};
 use crate::error::{Error, ErrorKind, Result};
+use crate::warnings::WarningLimit;
+
+const LOG: &str = "windlass::shared_limit";
 
 const LONGEST_NAME: usize = 200;
-
-/// The time before the next free slot at which a process asks again. It varies, so that the nearest one does not always win.
-const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);
 
 /// A rate limit for all processes that use its name in one broker. [`Broker::shared_limit`] opens it.
 ///
 /// Pass a clone to [each consumer](crate::QueueConsumer::shared_limit) that calls the limited API, whichever broker has its
-/// queue. Other code can wait with [`acquire`](Self::acquire).
+/// queue. Other code can wait with [`acquire`](Self::acquire). A handler can [`pause`](Self::pause) it.
 #[derive(Clone)]
 pub struct SharedLimit(Arc<Limit>);
 
 struct Limit {
     store: Broker,
-    name: String,
+    name: Arc<str>,
     spacing: Spacing,
     store_clock: Mutex<StoreClock>,
-    /// Lets one call of `acquire` ask at a time, so that many waiting tasks neither flood the store nor starve.
-    asking: tokio::sync::Mutex<()>,
+    callers: Callers,
+    long_pauses: WarningLimit,
 }
 
 /// # Shared rate limits
@@ -53,8 +62,8 @@ impl Broker {
     /// # }
     /// ```
     ///
-    /// Only the time of the last call is stored, so a deploy can change the rate. While processes disagree, the highest of
-    /// their rates holds.
+    /// A deploy can change the rate. While processes disagree, the highest of their rates holds, and the others may get no
+    /// calls.
     ///
     /// # Errors
     ///
@@ -63,14 +72,10 @@ impl Broker {
     /// [migrated](Self::migrate).
     pub async fn shared_limit(&self, name: &str, calls: u32, period: Duration) -> Result<SharedLimit> {
         check(name, calls, period)?;
-        let limit = SharedLimit(Arc::new(Limit {
-            store: self.clone(),
-            name: name.to_owned(),
-            spacing: Spacing::new(calls, period.min(LONGEST_WAIT)),
-            store_clock: Mutex::default(),
-            asking: tokio::sync::Mutex::default(),
-        }));
-        limit.reserve(0, &*self.clock()).await?;
+        let spacing = Spacing::new(calls, period.min(LONGEST_WAIT));
+        let limit = SharedLimit::new(self.clone(), name.into(), spacing, StoreClock::default());
+        let clock = self.clock();
+        limit.reserve(limit.slots(spacing).request(0, clock.now()), &*clock).await?;
         Ok(limit)
     }
 }
@@ -89,56 +94,75 @@ fn check(name: &str, calls: u32, period: Duration) -> Result<()> {
 }
 
 impl SharedLimit {
-    /// Waits until the limit allows one call, as in a loop over a stream. Each call takes a round trip to the store.
-    /// Cancel safe.
+    fn new(store: Broker, name: Arc<str>, spacing: Spacing, store_clock: StoreClock) -> Self {
+        Self(Arc::new(Limit {
+            callers: Callers::new(Slots::new(Arc::clone(&name), spacing)),
+            store,
+            name,
+            spacing,
+            store_clock: Mutex::new(store_clock),
+            long_pauses: WarningLimit::default(),
+        }))
+    }
+
+    /// Allows a [burst](crate::guide::limits#allow-a-burst) of this many calls at once, after the limit was unused for long
+    /// enough. Default: 1, so all calls are evenly spaced. 0 counts as 1.
     ///
-    /// # Errors
+    /// The burst refills at the rate of the limit. One period can therefore have up to `calls + burst - 1` calls.
     ///
-    /// The error of the store. No call is allowed then.
-    pub async fn acquire(&self) -> Result<()> {
-        let clock = &*self.0.store.clock();
-        let mut permits = self.permits();
-        while !permits.allows_start(clock.now()) {
-            match permits.next_start(clock.now()) {
-                Some(start) => clock.sleep_until(start).await,
-                None => permits.add(self.reserve_one(clock).await?),
-            }
-        }
-        Ok(())
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// # let broker = windlass::open("memory:").await?;
+    /// let day = std::time::Duration::from_secs(24 * 3_600);
+    /// let limit = broker.shared_limit("geocoder", 900, day).await?.with_burst(100);
+    /// for _ in 0..100 {
+    ///     limit.acquire().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_burst(self, burst: u32) -> Self {
+        let spacing = self.0.spacing.with_extra(burst.saturating_sub(1));
+        let store_clock = *self.0.store_clock.lock().unwrap_or_else(PoisonError::into_inner);
+        Self::new(self.0.store.clone(), Arc::clone(&self.0.name), spacing, store_clock)
     }
 
-    async fn reserve_one(&self, clock: &dyn Clock) -> Result<Slots> {
-        let _turn = self.0.asking.lock().await;
-        loop {
-            let slots = self.reserve(1, clock).await?;
-            let Some(time) = slots.ask_again_at else { return Ok(slots) };
-            clock.sleep_until(time).await;
-        }
+    pub(crate) fn name(&self) -> &str {
+        &self.0.name
     }
 
-    pub(crate) fn permits(&self) -> Permits {
-        Permits::new(self.0.spacing)
+    /// Sorts the limits of a consumer, and returns the holder of their slots if there is any limit.
+    ///
+    /// The slowest comes first. Those with a short period come last, because their slots cannot wait for another limit.
+    pub(crate) fn permits(limits: &mut [Self]) -> Option<Permits> {
+        limits.sort_by_key(|limit| (limit.0.spacing.has_short_period(), Reverse(limit.0.spacing.interval)));
+        let (last, earlier) = limits.split_last()?;
+        let earlier = earlier.iter().map(|limit| limit.slots(limit.0.spacing.before_other_limit()));
+        Some(Permits::new(earlier.chain([last.slots(last.0.spacing)]).collect()))
     }
 
-    /// Reserves up to `calls` slots, and returns their times on `clock`.
-    pub(crate) async fn reserve(&self, calls: u32, clock: &dyn Clock) -> Result<Slots> {
+    fn slots(&self, spacing: Spacing) -> Slots {
+        Slots::new(Arc::clone(&self.0.name), spacing)
+    }
+
+    /// Asks the store, and translates its reply to `clock`.
+    pub(crate) async fn reserve(&self, request: Reservation, clock: &dyn Clock) -> Result<Reply> {
         static REFUSALS: AtomicU64 = AtomicU64::new(0);
-        let Limit { store, name, spacing, store_clock, .. } = &*self.0;
-        let request = Reservation { calls, interval: spacing.interval_micros() };
+        let Limit { store, name, store_clock, .. } = &*self.0;
         let sent = clock.now();
         let granted = store.only_builtin(Reservation::OPERATION)?.reserve(name, request).await;
-        let grant = granted.map_err(|error| error.with_context("limit", name))?;
+        let grant = granted.map_err(|error| error.with_context("limit", &**name))?;
         let received = clock.now();
         let granted_at =
             store_clock.lock().unwrap_or_else(PoisonError::into_inner).translate(grant.now, sent, received);
-        let wait = Duration::from_micros(grant.first.abs_diff(grant.now));
-        let ask_again_at = (grant.calls < calls).then(|| {
+        let refusal_seed = (grant.at_once + grant.spaced < request.calls).then(|| {
             let refusal =
                 clock.next_jitter_seed().map_or_else(|| REFUSALS.fetch_add(1, Ordering::Relaxed), u64::from);
-            let seed = grant.now.unsigned_abs() + refusal;
-            after(granted_at, (wait + spacing.interval * grant.calls).saturating_sub(LEAD.delay(1, seed)))
+            grant.now.unsigned_abs() + refusal
         });
-        Ok(Slots { first: after(granted_at, wait), count: grant.calls, ask_again_at })
+        Ok(Reply { request, grant, granted_at, refusal_seed })
     }
 }
 

@@ -124,7 +124,7 @@ pub(super) struct View {
     pub(super) prime_suspect: Option<Suspicion>,
     /// True if this consumer waits for another one, and holds no message.
     pub(super) stands_by: bool,
-    /// True if a call waits for a slot of the shared limit, and none is reserved for it.
+    /// True if the store of a shared limit should be asked for slots, or get expired ones back.
     pub(super) lacks_permits: bool,
     /// The start of the current wait without any message. Always `None` without `stop_when_idle`.
     pub(super) idle_since: Option<Instant>,
@@ -267,7 +267,7 @@ impl Control {
             route_changes: scheduler.route_changes(),
             prime_suspect: scheduler.prime_suspect(now),
             stands_by: scheduler.stands_by(),
-            lacks_permits: scheduler.missing_permits(now) > 0,
+            lacks_permits: scheduler.lacks_permits(now),
             idle_since: is_idle.then(|| view.idle_since.unwrap_or(now)),
         };
         let has_changed = *view != next;
@@ -343,6 +343,7 @@ impl Control {
         self.read(|state| {
             let situation = Situation {
                 obstacle: state.scheduler.obstacle(now),
+                hindrance: state.scheduler.permits.as_ref().and_then(|permits| permits.hindrance(now)),
                 blockage,
                 calls: &calls,
                 failing_key: state.scheduler.failing_key(),

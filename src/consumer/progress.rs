@@ -51,7 +51,8 @@ pub enum StallReason {
     WorkersBusy,
     /// Messages wait for their keys, which running handlers or retries in place hold.
     KeysBusy,
-    /// The [rate limit](super::QueueConsumer::rate_limit) allows no further call yet.
+    /// The [rate limit](super::QueueConsumer::rate_limit) or a shared limit allows no further call yet, or is
+    /// [paused](crate::broker::SharedLimit::pause).
     RateLimit,
     /// The results of the handler return the messages to the queue again and again.
     Requeued,
@@ -59,7 +60,8 @@ pub enum StallReason {
     Source,
     /// A [check of the source](crate::guide::connecting#changes-on-the-server) has found that it cannot get messages.
     Blocked,
-    /// The store of the [shared limit](super::QueueConsumer::shared_limit) fails, or does not answer.
+    /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not answer, or a user with a higher
+    /// rate takes all its calls.
     SharedLimit,
 }
 

@@ -1,4 +1,4 @@
-//! Reserves slots of a shared limit for the calls that wait for one.
+//! Reserves slots of the shared limits for the calls that wait for one.
 
 use std::future::pending;
 use std::time::Duration;
@@ -7,31 +7,22 @@ use super::control::Control;
 use super::progress::StallReason;
 use crate::backoff::Backoff;
 use crate::broker::SharedLimit;
-use crate::error::{Chain, Error, ErrorKind, Escaped};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::warnings::limited_warn;
 
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));
 
-/// Runs until it is dropped, or the program closes the store.
-pub(super) async fn run(control: &Control, limit: Option<SharedLimit>) {
-    let Some(limit) = limit else { return pending().await };
+/// Runs until it is dropped, or the program closes a store. The limits have the order of the scheduler's permits.
+pub(super) async fn run(control: &Control, limits: &[SharedLimit]) {
+    if limits.is_empty() {
+        return pending().await;
+    }
     let mut failures = 0_u32;
     loop {
         control.until(|view| view.lacks_permits).await;
-        let missing = control.update(|state, now| state.scheduler.missing_permits(now));
-        if missing == 0 {
-            continue;
-        }
-        match limit.reserve(missing.try_into().unwrap_or(u32::MAX), &*control.clock).await {
-            Ok(slots) => {
-                failures = 0;
-                let ask_again_at = slots.ask_again_at;
-                control.update(|state, _| state.scheduler.permits.as_mut().map(|permits| permits.add(slots)));
-                if let Some(time) = ask_again_at {
-                    control.clock.sleep_until(time).await;
-                }
-            }
+        match reserve(control, limits).await {
+            Ok(()) => failures = 0,
             Err(error) if error.kind() == ErrorKind::Closed => return control.fail(error),
             Err(error) => {
                 failures = failures.saturating_add(1);
@@ -39,6 +30,20 @@ pub(super) async fn run(control: &Control, limit: Option<SharedLimit>) {
             }
         }
     }
+}
+
+/// Asks each store whose slots are missing.
+async fn reserve(control: &Control, limits: &[SharedLimit]) -> Result<()> {
+    for (index, limit) in limits.iter().enumerate() {
+        let request = control.update(|state, now| {
+            let calls = state.scheduler.calls_to_permit(now);
+            state.scheduler.permits.as_mut()?.request(index, calls, now)
+        });
+        let Some(request) = request else { continue };
+        let reply = limit.reserve(request, &*control.clock).await?;
+        control.update(|state, _| state.scheduler.permits.as_mut().map(|permits| permits.add(index, &reply)));
+    }
+    Ok(())
 }
 
 async fn pause_after(control: &Control, error: &Error, failures: u32) {

@@ -101,7 +101,7 @@ pub(super) struct Scheduler {
     gate: Gate,
     routes: RouteOutages,
     rate: Option<Rate>,
-    /// The slots of the shared limit.
+    /// The slots of the shared limits.
     pub(super) permits: Option<Permits>,
     /// True while the broker has only messages that wait for their keys.
     are_keys_blocking: bool,
@@ -152,12 +152,16 @@ impl Scheduler {
         self.permits.as_ref().is_none_or(|permits| permits.allows_start(now))
     }
 
-    /// Returns the number of slots to reserve. Only calls that wait for nothing else count, because an unused slot is lost
-    /// to all processes.
+    /// Returns true if the store of a shared limit should be asked for slots.
     #[inline]
-    pub(super) fn missing_permits(&self, now: Instant) -> usize {
-        let Some(permits) = &self.permits else { return 0 };
-        let calls = match self.admission(now) {
+    pub(super) fn lacks_permits(&self, now: Instant) -> bool {
+        self.permits.as_ref().is_some_and(|permits| permits.needs_request(self.calls_to_permit(now), now))
+    }
+
+    /// Returns the number of calls that need a slot. Only those that wait for nothing else count, because an unused slot is
+    /// lost to the other processes.
+    pub(super) fn calls_to_permit(&self, now: Instant) -> usize {
+        match self.admission(now) {
             Admission::None => 0,
             _ if self.next_start(now).is_some() || self.postpones_next() => 0,
             _ if self.next_call(now) == 0 => usize::from(self.is_turn_due(now)),
@@ -167,8 +171,7 @@ impl Scheduler {
                 (self.backlog.ready() / self.rules.batch_size).clamp(1, self.free())
             }
             Admission::All | Admission::One => 1,
-        };
-        permits.missing(calls, now)
+        }
     }
 
     /// Returns true if a held message of a failing route waits only for a rate limit.
@@ -508,7 +511,7 @@ impl Scheduler {
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
         let start = start.filter(|_| self.backlog.ready() > 0 || self.backlog.holds_any());
-        let permit = self.permits.as_ref().and_then(|permits| permits.next_start(now));
+        let permit = self.permits.as_ref().and_then(|permits| permits.deadline(now));
         earliest(earliest(start, receive), permit)
     }
 }
@@ -655,7 +658,7 @@ impl Scheduler {
     /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
     pub(super) fn confirm_start(&mut self, start: Instant, is_called: bool, now: Instant) {
         if let Some(permits) = self.permits.as_mut().filter(|_| !is_called) {
-            permits.refund(start);
+            permits.undo_start();
         }
         match &mut self.rate {
             Some(rate) if is_called => rate.confirm(start, now),

@@ -1,5 +1,6 @@
 //! The settings that all kinds of consumers have, their checks, and the start.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -53,7 +54,6 @@ pub(super) struct Settings {
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
     pub(super) max_concurrent: usize,
     pub(super) rate_limit: Option<RateLimit>,
-    /// All calls of `shared_limit`, of which only one is valid.
     pub(super) shared_limits: Vec<SharedLimit>,
     pub(super) timeout: Option<Duration>,
     pub(super) batch_size: usize,
@@ -133,10 +133,9 @@ impl Settings {
         let names = (self.handler_name, self.routes);
         let retry_policy = self.retry_policy.unwrap_or_default();
         let control = Control::new(self.source, names, rules, retry_policy, self.readiness, self.breakers);
-        let shared_limit = self.shared_limits.pop();
         control.update(|state, _| {
             state.scheduler.set_rate_limit(self.rate_limit);
-            state.scheduler.permits = shared_limit.as_ref().map(SharedLimit::permits);
+            state.scheduler.permits = SharedLimit::permits(&mut self.shared_limits);
         });
         let (queue, retries) = (&*control.queue, control.retry_policy.retries());
         tracing::info!(
@@ -169,7 +168,7 @@ impl Settings {
             on_result: self.on_result,
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
-        let supervisor = supervisor::run(caller, key_of, shared_limit, reporter, self.drain_timeout);
+        let supervisor = supervisor::run(caller, key_of, self.shared_limits, reporter, self.drain_timeout);
         tokio::spawn(tracked(&*control.clock, supervisor));
         Ok(ConsumerHandle::new(control))
     }
@@ -177,6 +176,12 @@ impl Settings {
     /// Returns the number of limits for keys.
     fn keys(&self) -> usize {
         self.per_key.len() + usize::from(self.ordered_by.is_some())
+    }
+
+    /// Returns a name that several shared limits have.
+    fn repeated_limit(&self) -> Option<&str> {
+        let mut names = HashSet::new();
+        self.shared_limits.iter().map(SharedLimit::name).find(|name| !names.insert(*name))
     }
 
     fn check(&self) -> Result<()> {
@@ -193,9 +198,8 @@ impl Settings {
                 .to_owned()
         } else if self.retries_in_place && self.keys() == 0 {
             "`retry_in_place` has no keys to keep in order; add `ordered_by`".to_owned()
-        } else if self.shared_limits.len() > 1 {
-            "a consumer has only one `shared_limit`; wait for the others in the handler, with `acquire`"
-                .to_owned()
+        } else if let Some(name) = self.repeated_limit() {
+            format!("two shared limits have the name {name:?}, so they would be one; give each its own name")
         } else if self.keys() > 1 {
             "a consumer has only one key; use either `ordered_by` or one `max_per_key`".to_owned()
         } else if self.per_key.iter().any(|(max, _)| *max == 0) {

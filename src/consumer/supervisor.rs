@@ -42,7 +42,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 pub(super) fn run(
     caller: Caller,
     key_of: Option<KeyOf>,
-    shared_limit: Option<SharedLimit>,
+    shared_limits: Vec<SharedLimit>,
     reporter: Reporter,
     drain_timeout: Duration,
 ) -> impl Future<Output = ()> {
@@ -65,7 +65,7 @@ pub(super) fn run(
                 biased;
                 _ = neighbours::run(control) => {}
                 () = supervise(workers, &mut tasks) => {}
-                () = reserver::run(control, shared_limit) => {}
+                () = reserver::run(control, &shared_limits) => {}
                 () = idle::run(control) => {}
             }
         };

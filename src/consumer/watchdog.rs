@@ -13,6 +13,7 @@ use super::failing_key::FailingKey;
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::{PauseReason, Status};
+use crate::broker::Hindrance;
 use crate::clock::after;
 use crate::source::Blockage;
 use crate::source::crashes::neighbours::explain_suspect_of;
@@ -49,6 +50,8 @@ pub(super) struct Watchdog {
 pub(super) struct Situation<'a> {
     /// The reason why no further message starts.
     pub(super) obstacle: Option<StallReason>,
+    /// The reason, other than its rate, why a shared limit allows no call.
+    pub(super) hindrance: Option<Hindrance>,
     pub(super) blockage: Option<Blockage>,
     /// The running calls, oldest first.
     pub(super) calls: &'a [RunningCall],
@@ -188,6 +191,7 @@ impl Watchdog {
             .or_else(|| self.stall_by_blockage(&situation, now))
             .or_else(|| self.stall_by_failures(&situation, now))
             .or_else(|| self.stall_by_failing_key(&situation, now))
+            .or_else(|| self.stall_by_shared_limit(&situation, now))
             .or_else(|| self.stall_by_obstacle(&situation, now));
         match stall {
             Some(stall) => Progress::Stalled(stall),
@@ -240,6 +244,17 @@ impl Watchdog {
         });
         (is_long(since, now) && !has_other_work)
             .then(|| stall(StallReason::KeysBusy, Some(key.to_string()), since, now))
+    }
+
+    fn stall_by_shared_limit(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
+        let hindrance =
+            situation.hindrance.as_ref().filter(|_| situation.obstacle == Some(StallReason::RateLimit))?;
+        let (reason, since) = match hindrance {
+            Hindrance::Pause { .. } => (StallReason::RateLimit, self.moved_at),
+            Hindrance::Rival { since, .. } => (StallReason::SharedLimit, self.moved_at.max(*since)),
+        };
+        let lasted = now.saturating_duration_since(since);
+        is_long(since, now).then(|| Stall { reason, detail: hindrance.to_string(), lasted })
     }
 
     fn stall_by_obstacle(

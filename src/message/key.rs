@@ -71,7 +71,7 @@ impl Message {
         None
     }
 
-    fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
+    pub(super) fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
         names.into_iter().find_map(|name| self.headers().get(name)?.to_text())
     }
 }

@@ -1,6 +1,6 @@
 //! The consumer that publishes the messages of an outbox.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,8 @@ use crate::codec::Raw;
 use crate::consumer::{QueueConsumer, RetryPolicy};
 use crate::error::{Chain, Escaped};
 use crate::handler::{Context, Handler, HandlerError};
-use crate::source::MessageSource;
+use crate::message::{HeaderValue, Message};
+use crate::source::{MessageSource, key_facts};
 use crate::warnings::WarningLimit;
 
 const LOG: &str = "windlass::outbox";
@@ -54,7 +55,9 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
-    QueueConsumer::with_codec(outbox, Raw, Relay { broker, failures: WarningLimit::spaced(WARNING_PAUSE) })
+    let relay =
+        Relay { outbox: Arc::downgrade(&outbox), broker, failures: WarningLimit::spaced(WARNING_PAUSE) };
+    QueueConsumer::with_codec(outbox, Raw, relay)
         .max_concurrent(MAX_CONCURRENT)
         .ordered_by_key()
         // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
@@ -67,8 +70,18 @@ pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Re
 /// The handler of a [`relay`].
 #[derive(Debug)]
 pub struct Relay {
+    outbox: Weak<dyn MessageSource>,
     broker: Broker,
     failures: WarningLimit,
+}
+
+impl Relay {
+    /// Returns true if no later message with the same key can reach the destination first, through any relay.
+    fn keeps_order_of(&self, stored: &Message) -> bool {
+        let order_key = stored.headers().get(Message::ORDER_KEY).and_then(HeaderValue::to_text);
+        order_key.is_none_or(|key| Some(key) == stored.key())
+            && self.outbox.upgrade().is_some_and(|outbox| key_facts(&*outbox).keeps_order())
+    }
 }
 
 #[diagnostic::do_not_recommend]
@@ -78,7 +91,10 @@ impl Handler<Bytes> for Relay {
     async fn handle(&self, _: Bytes, context: Context) -> Result<(), HandlerError> {
         let (queue, stored) = (context.queue(), context.message());
         let destination = Destination::of(stored).map_err(HandlerError::invalid_input)?;
-        let message = stored.as_sent();
+        let mut message = stored.as_sent();
+        if message.headers().get(Message::LATEST).is_some() && !self.keeps_order_of(stored) {
+            message = message.without_latest();
+        }
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
         let message = super::amqp::restore(message);
         let Err(error) = destination.publish(&self.broker, message).await else { return Ok(()) };

@@ -84,11 +84,13 @@ impl DeadLetter {
         }
     }
 
-    /// Returns a copy of `message` with this record in its headers.
+    /// Returns a copy of `message` with this record in its headers, and without the mark of
+    /// [`latest_only`](Message::latest_only), with which its redrive could replace a newer message.
     #[must_use]
     pub fn write_to(&self, message: &Message) -> Message {
         let seconds = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut headers = Self::remove_from(message.headers());
+        headers.remove(Message::LATEST);
         headers.insert(CAUSE, self.cause.code());
         if let Some(detail) = self.cause.detail() {
             headers.insert(DETAIL, detail);

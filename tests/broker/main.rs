@@ -20,6 +20,7 @@ mod history;
 mod imitation;
 mod json_lines;
 mod keyed;
+mod latest;
 mod live;
 mod once;
 mod options;

@@ -39,6 +39,7 @@ mod policies;
 mod producers;
 mod quick_calls;
 mod quiet_and_loud;
+mod quotas;
 mod replicas;
 mod route_outages;
 mod router;

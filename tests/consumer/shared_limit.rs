@@ -102,9 +102,12 @@ async fn a_consumer_waits_and_reports_a_stall_while_the_store_fails() {
 }
 
 #[tokio::test]
-async fn a_second_limit_is_refused() {
+async fn two_limits_with_one_name_are_refused() {
     let memory = MemoryBroker::new();
-    let limit = memory.broker().shared_limit("api", 1, secs(1)).await.unwrap();
-    let consumer = QueueConsumer::new(memory.queue("calls").source(), succeed).shared_limit(limit.clone());
-    assert_eq!(consumer.shared_limit(limit).start().unwrap_err().kind(), ErrorKind::Invalid);
+    let fast = memory.broker().shared_limit("api", 10, secs(1)).await.unwrap();
+    let slow = memory.broker().shared_limit("api", 1_000, secs(86_400)).await.unwrap();
+    let consumer = QueueConsumer::new(memory.queue("calls").source(), succeed).shared_limit(fast);
+    let error = consumer.shared_limit(slow).start().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert!(error.to_string().contains("give each its own name"), "{error}");
 }

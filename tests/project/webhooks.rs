@@ -136,3 +136,15 @@ async fn the_health_route_follows_the_source() {
     service.consumer.stop().await;
     assert_eq!(health().await, 503);
 }
+
+#[tokio::test]
+async fn no_replica_calls_a_tenant_during_its_retry_after_while_the_others_go_on() {
+    let traffic = [("busy".to_owned(), "busy", 200)].into_iter().chain(tenants(20, "quick", 10));
+    let service = Service::run(traffic, SECOND * 45).await;
+    let seconds = service.requests(|tenant| tenant == "busy").into_iter().map(|time| time.as_secs());
+    let seconds = Vec::from_iter(seconds);
+    assert!(seconds.len() <= 6 && seconds.iter().all(|second| [0, 30].contains(second)), "{seconds:?}");
+    assert_eq!((seconds.last(), service.queue.acked()), (Some(&30), 200));
+    // The postponed messages have taken nothing from the rate.
+    assert!(service.requests(|tenant| tenant != "busy")[199] < Duration::from_millis(2_200));
+}

@@ -13,6 +13,7 @@ mod files;
 mod guide;
 mod inbox;
 mod keyed;
+mod latest;
 mod locks;
 mod mixed;
 mod once;

@@ -111,7 +111,7 @@ impl<'a> Trial<'a> {
         self.source.ack(receipt).await.unwrap();
     }
 
-    async fn nack(&self, receipt: Receipt, nack: Nack) {
+    pub async fn nack(&self, receipt: Receipt, nack: Nack) {
         self.source.nack(receipt, nack).await.unwrap();
     }
 
@@ -123,7 +123,7 @@ impl<'a> Trial<'a> {
         }
     }
 
-    async fn counts(&self) -> [u64; 3] {
+    pub async fn counts(&self) -> [u64; 3] {
         let stats = self.broker.stats(&self.queue).await.unwrap();
         [stats.ready, stats.delayed.unwrap(), stats.in_flight.unwrap()]
     }
@@ -132,7 +132,7 @@ impl<'a> Trial<'a> {
         WaitingMessages::new(self.broker, &self.queue)
     }
 
-    async fn run_now(&self) {
+    pub async fn run_now(&self) {
         assert_eq!(self.waiting().plan_run_now().await.unwrap().run().await.unwrap(), 1);
     }
 }

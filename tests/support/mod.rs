@@ -18,6 +18,8 @@ pub mod handler_cases;
 mod http;
 pub mod imitation_cases;
 pub mod keyed_cases;
+pub mod latest_cases;
+pub mod latest_commits;
 pub mod ledger;
 mod logs;
 mod memory;

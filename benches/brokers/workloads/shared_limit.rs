@@ -3,10 +3,11 @@
 use std::future::ready;
 use std::io;
 use std::sync::mpsc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
+use windlass::broker::SharedLimit;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
 use windlass::{Context, HandlerError, QueueConsumer};
@@ -22,6 +23,8 @@ use crate::traffic::Traffic;
 const CALLS_PER_SECOND: u32 = 100;
 /// Far more than a turn handles, so that no process is idle because the others have prefetched the backlog.
 const TRAFFIC: Traffic = Traffic { small: 10_000, ..Traffic::EMPTY };
+const ACQUIRING_TASKS: usize = 16;
+const ACQUIRED_PER_SECOND: u32 = 200;
 /// The line that a client prints once its consumer runs.
 const STARTED: &str = "started";
 
@@ -40,6 +43,14 @@ pub(super) async fn measure(stage: &Stage<'_>) {
         let figures = format!("{average:>8.1}/s on average, at most {most} in any second");
         report::line(stage, &case, "windlass", &figures);
     }
+    measure_acquire(stage).await;
+}
+
+async fn measure_acquire(stage: &Stage<'_>) {
+    let task = Task::Acquire(Duration::from_secs(if stage.options.is_quick { 1 } else { 10 }));
+    let turns = stage.compare(&[Side::Windlass], task, stage.options.long_turns()).await;
+    let case = format!("{ACQUIRED_PER_SECOND} a second, {ACQUIRING_TASKS} tasks in `acquire`");
+    report::line(stage, &case, "windlass", &format!("{:>8.1}/s", median(&turns[0], Measurement::rate)));
 }
 
 async fn turn(stage: &Stage<'_>, processes: usize) -> Measurement {
@@ -86,6 +97,25 @@ pub(crate) async fn run(job: &Job, traffic: Traffic) -> Measurement {
     // This blocks only the main thread, which has nothing else to do.
     io::read_to_string(io::stdin()).unwrap();
     Measurement { samples: calls.try_iter().collect(), ..Measurement::default() }
+}
+
+pub(crate) async fn run_acquire(job: &Job, time: Duration) -> Measurement {
+    let broker = job.open().await;
+    let limit = broker.shared_limit(&job.queue, ACQUIRED_PER_SECOND, Duration::from_secs(1)).await.unwrap();
+    let start = SystemClock.now();
+    let tasks = (0..ACQUIRING_TASKS).map(|_| tokio::spawn(acquire_until(limit.clone(), start + time)));
+    let messages = try_join_all(tasks).await.unwrap().into_iter().sum();
+    Measurement { messages, seconds: (SystemClock.now() - start).as_secs_f64(), ..Measurement::default() }
+}
+
+/// Returns the number of calls.
+async fn acquire_until(limit: SharedLimit, end: Instant) -> usize {
+    let mut calls = 0;
+    while SystemClock.now() < end {
+        limit.acquire().await.unwrap();
+        calls += 1;
+    }
+    calls
 }
 
 /// Returns the time on the clock that processes share.

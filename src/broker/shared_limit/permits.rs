@@ -1,117 +1,84 @@
-//! Holds the slots that a store has granted, on the local clock. Does no I/O, and takes the time as an argument.
+//! Combines the slots of all limits of a consumer. Does no I/O, and takes the time as an argument.
 
-use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::schedule::Spacing;
-use crate::clock::after;
+use super::refusal::Hindrance;
+use super::schedule::Reservation;
+use super::slots::{Reply, Slots};
 
-/// The time for which a consumer holds slots in advance. It hides the distance to the store.
-const RESERVE: Duration = Duration::from_millis(100);
-
-/// The slots of one grant.
-pub(crate) struct Slots {
-    pub(super) first: Instant,
-    pub(super) count: u32,
-    /// The time for the next request, if this one has got fewer slots than it has asked for.
-    pub(crate) ask_again_at: Option<Instant>,
-}
-
-/// The unused slots of one consumer, earliest first. A slot expires soon after its time, so a process that was frozen
-/// causes no burst.
+/// The slots of each limit, in the order in which a call waits for them. It needs one of each at the same moment.
+///
+/// A limit is asked only for calls that the earlier ones allow, so a call that waits for a daily quota takes nothing from
+/// the other users of a limit for each second. A slot that expires meanwhile is handed back. So each limit holds by itself,
+/// also its pause, and a daily quota is not used up by waiting.
 pub(crate) struct Permits {
-    spacing: Spacing,
-    slots: VecDeque<Instant>,
+    limits: Vec<Slots>,
+    capacity: usize,
 }
 
 impl Permits {
-    pub(super) fn new(spacing: Spacing) -> Self {
-        Self { spacing, slots: VecDeque::new() }
+    pub(super) fn new(limits: Vec<Slots>) -> Self {
+        let capacity = limits.iter().map(|slots| slots.spacing.capacity()).fold(usize::MAX, usize::min);
+        Self { limits, capacity }
     }
 
-    /// Returns the largest number of slots that are worth holding.
+    /// Returns the largest number of calls for which slots are worth holding.
     pub(crate) fn capacity(&self) -> usize {
-        usize::try_from(1 + RESERVE.as_micros() / self.spacing.interval.as_micros()).unwrap_or(usize::MAX)
-    }
-
-    fn expired(&self, now: Instant) -> usize {
-        self.slots.partition_point(|slot| after(*slot, self.spacing.tolerance) <= now)
-    }
-
-    fn first(&self, now: Instant) -> Option<Instant> {
-        self.slots.get(self.expired(now)).copied()
-    }
-
-    /// Returns the number of slots to reserve for this number of waiting calls.
-    pub(crate) fn missing(&self, calls: usize, now: Instant) -> usize {
-        calls.min(self.capacity()).saturating_sub(self.slots.len() - self.expired(now))
+        self.capacity
     }
 
     pub(crate) fn allows_start(&self, now: Instant) -> bool {
-        self.first(now).is_some_and(|slot| slot <= now)
+        self.limits.iter().all(|slots| slots.due(now) > 0)
     }
 
-    /// Returns the time of the next slot, if that is after `now`.
-    pub(crate) fn next_start(&self, now: Instant) -> Option<Instant> {
-        self.first(now).filter(|slot| *slot > now)
+    /// Returns true if a store should be asked now, for this number of waiting calls.
+    pub(crate) fn needs_request(&self, calls: usize, now: Instant) -> bool {
+        (0..self.limits.len()).any(|limit| self.wanted(limit, calls, now).is_some())
     }
 
-    pub(crate) fn add(&mut self, Slots { first, count, .. }: Slots) {
-        // A better estimate of the store's clock can move a grant ahead of the last one.
-        let first = self.slots.back().map_or(first, |last| first.max(*last));
-        self.slots.extend((0..count).map(|number| after(first, self.spacing.interval * number)));
+    /// Returns the number of slots to ask a store for. It is 0 if the request only hands back expired ones.
+    fn wanted(&self, limit: usize, calls: usize, now: Instant) -> Option<usize> {
+        let missing = self.missing(limit, calls, now);
+        (missing > 0 || self.limits[limit].has_expired(now)).then_some(missing)
+    }
+
+    fn missing(&self, limit: usize, calls: usize, now: Instant) -> usize {
+        let (earlier, rest) = self.limits.split_at(limit);
+        let Some((slots, later)) = rest.split_first() else { return 0 };
+        let waits_for_later =
+            later.iter().any(|slots| slots.held(now) == 0 && slots.ask_again_at(now).is_some());
+        if waits_for_later || slots.ask_again_at(now).is_some() {
+            return 0;
+        }
+        let allowed = earlier.iter().map(|slots| slots.due(now)).fold(self.capacity, usize::min);
+        calls.min(allowed).saturating_sub(slots.held(now))
+    }
+
+    /// Returns the next time at which an answer can change by itself.
+    pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.limits.iter().filter_map(|slots| slots.deadline(now)).min()
+    }
+
+    pub(crate) fn hindrance(&self, now: Instant) -> Option<Hindrance> {
+        self.limits.iter().find_map(|slots| slots.hindrance(now))
+    }
+
+    /// Returns the request for the limit with this index, if one is needed.
+    pub(crate) fn request(&mut self, limit: usize, calls: usize, now: Instant) -> Option<Reservation> {
+        let wanted = self.wanted(limit, calls, now)?;
+        Some(self.limits[limit].request(wanted, now))
+    }
+
+    pub(crate) fn add(&mut self, limit: usize, reply: &Reply) {
+        self.limits[limit].add(reply);
     }
 
     pub(crate) fn start(&mut self, now: Instant) {
-        self.slots.drain(..self.expired(now));
-        self.slots.pop_front();
+        self.limits.iter_mut().for_each(|slots| slots.start(now));
     }
 
     /// Takes back a start that has not called the handler.
-    pub(crate) fn refund(&mut self, start: Instant) {
-        self.slots.insert(self.slots.partition_point(|slot| *slot <= start), start);
-    }
-}
-
-/// Translates the times of a store. Has its last time, in microseconds, and the local time at that moment.
-#[derive(Default)]
-pub(super) struct StoreClock(Option<(i64, Instant)>);
-
-impl StoreClock {
-    /// Returns the local time at which the store has read `time` from its clock.
-    ///
-    /// Earlier replies predict it, so that a slow reply does not shift its slots onto those of other processes. The request
-    /// and the reply bound it, which corrects any drift or jump.
-    pub(super) fn translate(&mut self, time: i64, sent: Instant, received: Instant) -> Instant {
-        let predicted = self.0.and_then(|(earlier, local)| {
-            Some(after(local, Duration::from_micros(u64::try_from(time - earlier).ok()?)))
-        });
-        let local = predicted.filter(|predicted| (sent..=received).contains(predicted)).unwrap_or(received);
-        self.0 = Some((time, local));
-        local
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::{Permits, Slots, Spacing, StoreClock};
-    use crate::clock::{Clock, SystemClock};
-
-    const MILLISECOND: Duration = Duration::from_millis(1);
-
-    #[test]
-    fn the_slots_of_a_reply_that_was_held_up_have_expired() {
-        let start = SystemClock.now();
-        let mut clock = StoreClock::default();
-        clock.translate(0, start, start + MILLISECOND);
-        let thawed = start + MILLISECOND * 900;
-        let first = clock.translate(10_000, start + MILLISECOND * 10, thawed);
-        let mut permits = Permits::new(Spacing::new(100, MILLISECOND * 1_000));
-        permits.add(Slots { first, count: 10, ask_again_at: None });
-        assert!(permits.allows_start(start + MILLISECOND * 11));
-        assert!(!permits.allows_start(thawed));
-        assert_eq!(permits.missing(3, thawed), 3);
+    pub(crate) fn undo_start(&mut self) {
+        self.limits.iter_mut().for_each(Slots::undo_start);
     }
 }

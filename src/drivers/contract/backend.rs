@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, ready};
 pub(crate) use super::facts::BrokerFacts;
 use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, Builtin, Change, Grant, Hold, Key, ListedQueue, LiveFacts, Migration, Once,
+    Backend, Broker, Builtin, Change, Grant, Hold, Key, ListedQueue, LiveFacts, Migration, Once, Pause,
     PrivateMethods, Published, QueueStats, Reservation, Survey, Visitor, browse_by_scan, cannot_deduplicate,
     cannot_list, unsupported,
 };
@@ -154,6 +154,11 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
 
     /// [Applies](Reservation::apply) a request to the shared limit with this name, in one atomic step.
     fn reserve(&self, _limit: &str, _: Reservation) -> impl Future<Output = Result<Grant>> + Send {
+        unsupported(Reservation::OPERATION)
+    }
+
+    /// [Applies](Pause::apply) a request to the pause of the shared limit with this name, in one atomic step.
+    fn pause_limit(&self, _limit: &str, _: Pause) -> impl Future<Output = Result<i64>> + Send {
         unsupported(Reservation::OPERATION)
     }
 
@@ -512,6 +517,10 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
         self.run_after(self.1.keying.check_shared_limit(Reservation::OPERATION), || {
             self.0.reserve(limit, request)
         })
+    }
+
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        self.run(self.0.pause_limit(limit, request))
     }
 
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {

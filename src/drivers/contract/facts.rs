@@ -99,6 +99,8 @@ pub(crate) struct BrokerFacts {
     pub(crate) routing: Routing,
     pub(crate) groups: Groups,
     pub(crate) keying: Keying,
+    /// True if a keyed queue obeys [`Message::latest_only`](crate::Message::latest_only).
+    pub(crate) has_latest_only: bool,
     /// False if dead letters stay in their queue. A program can then neither choose their place nor publish to it.
     pub(crate) has_dead_letter_queues: bool,
     pub(crate) has_native_dead_letters: bool,
@@ -157,6 +159,7 @@ impl BrokerFacts {
         check_window: |_, _| Ok(()),
         header_format: HeaderFormat::Native,
         keying: Keying::Stored,
+        has_latest_only: true,
         max_expiration: Some(amqp::MAX_EXPIRATION),
         live: LiveFacts::ALL,
         ..Self::new("memory")
@@ -240,6 +243,7 @@ impl BrokerFacts {
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
         keying: Keying::Stored,
+        has_latest_only: true,
         live: live::TABLES,
         ..Self::new("postgresql")
     };
@@ -312,6 +316,7 @@ impl BrokerFacts {
             routing: Routing::None,
             groups: Groups::None,
             keying: Keying::None,
+            has_latest_only: false,
             has_dead_letter_queues: true,
             has_native_dead_letters: false,
             has_dead_letter_brokers: false,

@@ -9,7 +9,9 @@ use super::dead_letters::DeadLetterPlan;
 use super::driver::{Access, MemoryDriver};
 use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::{Change, Grant, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor};
+use crate::broker::{
+    Change, Grant, Key, ListedQueue, Pause, Published, QueueStats, Reservation, Schedule, Survey, Visitor,
+};
 use crate::clock::Clock;
 use crate::drivers::contract::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
@@ -53,6 +55,15 @@ impl Connection {
             found.publish_after(&message, delay.unwrap_or_default(), now);
             Ok(())
         })
+    }
+
+    /// Calls `change` with the schedule of a shared limit, and the time.
+    fn with_limit<T>(&self, limit: &str, change: impl FnOnce(&mut Schedule, i64) -> T) -> T {
+        let mut store = self.memory.0.lock();
+        let now = self.clock().wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        // A test can set its clock to the start of the epoch.
+        let unused = Schedule { last_slot: i64::MIN / 2, ..Schedule::default() };
+        change(store.limits.entry(limit.to_owned()).or_insert(unused), now.try_into().unwrap_or_default())
     }
 
     /// Creates an exclusive queue, and opens its source.
@@ -203,10 +214,11 @@ impl BuiltinBackend for Connection {
     }
 
     async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        let mut store = self.memory.0.lock();
-        let now = self.clock().wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let last = store.limits.entry(limit.to_owned()).or_insert(i64::MIN);
-        Ok(request.apply(last, now.try_into().unwrap_or_default()))
+        Ok(self.with_limit(limit, |schedule, now| request.apply(schedule, now)))
+    }
+
+    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
+        Ok(self.with_limit(limit, |schedule, now| request.apply(&mut schedule.paused_until, now)))
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {

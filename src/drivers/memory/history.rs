@@ -23,6 +23,7 @@ const MAX_ID_BYTES: usize = 256;
 /// These events have no entry:
 ///
 /// - The renewal of a lease.
+/// - The removal of a message that a [newer one](crate::Message::latest_only) has replaced before its first delivery.
 /// - The return of a prefetched message that was never received, because prefetching depends on timing.
 /// - An ack or a nack that returns `Stale` because its delivery has ended. That end has an entry, such as
 ///   [`Ending::LeaseExpired`].

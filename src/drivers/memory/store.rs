@@ -20,6 +20,7 @@ use self::turns::Turns;
 use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
+use crate::broker::Schedule;
 use crate::clock::after;
 use crate::drivers::contract::facts::{BrokerFacts, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
@@ -48,8 +49,8 @@ pub(super) struct Store {
     facts: BrokerFacts,
     queues: BTreeMap<String, Queue>,
     pub(super) exchanges: Exchanges,
-    /// The last slot of each shared limit.
-    pub(super) limits: BTreeMap<String, i64>,
+    /// The shared limits.
+    pub(super) limits: BTreeMap<String, Schedule>,
     /// The number of subscriptions so far.
     subscriptions: u64,
 }
@@ -216,6 +217,7 @@ impl Store {
     pub(super) fn create_alone(&mut self, name: &str, settings: QueueSettings) -> &mut Queue {
         self.queues.entry(name.to_owned()).or_insert_with(|| Queue {
             settings,
+            turns: Turns::new(self.facts.has_latest_only),
             dead_letters: dead_letter_queue(name),
             lease: self.facts.lease,
             counts_deliveries: !self.facts.has_exact_attempts,
@@ -316,18 +318,24 @@ impl Store {
 
 impl Queue {
     pub(super) fn publish(&mut self, message: &Message, ready_at: Instant) {
+        let number = next_number();
         self.make_ready(
             Delayed {
                 message: self.header_format.convert(message),
                 published_at: ready_at,
-                position: None,
+                position: Some(number),
                 number: None,
             },
             ready_at,
         );
+        self.turns.replace_older(number);
     }
 
     pub(super) fn publish_after(&mut self, message: &Message, delay: Duration, now: Instant) {
+        if delay.is_zero() && message.is_latest_only() {
+            self.advance(now);
+            return self.publish(message, now);
+        }
         self.delay(
             Delayed {
                 message: self.header_format.convert(message),

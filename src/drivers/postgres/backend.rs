@@ -7,6 +7,7 @@ use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
 use super::driver::{Access, PostgresDriver};
 use super::head::Surveyor;
+use super::limits::Limits;
 use super::member::Watchers;
 use super::notifier::Notifier;
 use super::once::OncePublisher;
@@ -16,10 +17,10 @@ use super::registry::PostgresRegistry;
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, changes, keyed, limits, progress, queues};
+use super::{browse, changes, keyed, progress, queues};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Published, QueueStats, Reservation, Survey,
-    Visitor,
+    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Published, QueueStats, Reservation,
+    Survey, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
@@ -46,8 +47,7 @@ struct PostgresBackend {
     batcher: Batcher<Publisher>,
     broadcasts: Batcher<Broadcaster>,
     once: OncePublisher,
-    /// A slot is valid only briefly, so its request must not wait behind a publish.
-    limits: Connection,
+    limits: Limits,
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
     notifier: Arc<Notifier>,
@@ -83,7 +83,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
         broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
         once: OncePublisher::new(&server, publisher.clone()),
-        limits: Connection::new(&server, "limit", Profile::new(LIMIT).without_disk()),
+        limits: Limits::new(&server),
         retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
@@ -201,7 +201,11 @@ impl BuiltinBackend for PostgresBackend {
     }
 
     async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        limits::reserve(&self.limits, limit, request).await
+        self.limits.reserve(limit, request).await
+    }
+
+    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
+        self.limits.pause(limit, request).await
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {
@@ -255,7 +259,7 @@ impl BuiltinBackend for PostgresBackend {
         self.notifier.close().await;
         self.connection.close().await;
         self.counting.close().await;
-        self.limits.close().await;
+        self.limits.connection.close().await;
         self.once.connection.close().await;
     }
 }

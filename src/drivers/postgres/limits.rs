@@ -1,27 +1,112 @@
-//! Stores shared rate limits.
+//! Stores shared rate limits, each in up to four rows.
+//!
+//! The statements use no function of the schema, so pauses and bursts need no migration and no further grant.
 
+use std::sync::Arc;
+
+use futures::TryFutureExt;
+use futures::future::try_join;
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connection::Connection;
+use super::connection::{Connection, LIMIT};
 use super::schema;
-use crate::broker::{Grant, Reservation};
+use super::server::Server;
+use super::session::{Profile, Session};
+use crate::broker::{Grant, Pause, Reservation, Schedule};
 use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = Reservation::OPERATION;
-const RESERVE: &str = "SELECT moment, first_slot, calls FROM windlass.reserve($1, $2, $3, $4)";
 
-pub(super) async fn reserve(connection: &Connection, name: &str, request: Reservation) -> Result<Grant> {
-    if request.calls == 0 {
-        schema::require_version_4(connection, OPERATION, "shared limits").await?;
+/// Locks the row with the last slot. It is a statement of its own, so that the next one sees all earlier reservations.
+const LOCK: &str =
+    "INSERT INTO windlass.limits VALUES ($1, 0) ON CONFLICT (name) DO UPDATE SET last_slot = 0 WHERE false";
+
+const RESERVE: &str = include_str!("limits/reserve.sql");
+
+const READ_PAUSE: &str = "
+SELECT coalesce(max(last_slot), 0) - (extract(epoch FROM clock_timestamp()) * 1000000)::bigint
+FROM windlass.limits WHERE name = $1";
+
+const EXTEND_PAUSE: &str = "
+WITH clock AS (SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS moment)
+INSERT INTO windlass.limits SELECT $1, moment + $2 FROM clock
+ON CONFLICT (name) DO UPDATE SET last_slot = greatest(limits.last_slot, excluded.last_slot)
+RETURNING last_slot - (SELECT moment FROM clock)";
+
+const END_PAUSE: &str = "UPDATE windlass.limits SET last_slot = 0 WHERE name = $1";
+
+pub(super) struct Limits {
+    /// A slot is valid only briefly, so its request must not wait behind a publish.
+    pub(super) connection: Connection,
+    /// Unlike a pause, a reservation does not wait for the disk.
+    reserving: Profile,
+}
+
+impl Limits {
+    pub(super) fn new(server: &Arc<Server>) -> Self {
+        Self {
+            connection: Connection::new(server, "limit", Profile::new(LIMIT)),
+            reserving: Profile::new(LIMIT).without_disk(),
+        }
     }
-    let calls = i64::from(request.calls);
-    let values = [
-        (&name as _, Type::TEXT),
-        (&calls as _, Type::INT8),
-        (&request.interval as _, Type::INT8),
-        (&Reservation::HORIZON as _, Type::INT8),
-    ];
-    let rows = connection.query(OPERATION, RESERVE, &values).await?;
-    let row = rows.first().ok_or_else(|| Error::new(ErrorKind::Other, OPERATION))?;
-    Ok(Grant { now: row.get(0), first: row.get(1), calls: row.get::<_, i64>(2).try_into().unwrap_or(0) })
+
+    pub(super) async fn reserve(&self, name: &str, request: Reservation) -> Result<Grant> {
+        match self.reserve_in_table(name, request).await {
+            Err(error) if request.calls == 0 && error.kind() == ErrorKind::NotFound => {
+                schema::require_version_4(&self.connection, OPERATION, "shared limits").await?;
+                self.reserve_in_table(name, request).await
+            }
+            granted => granted,
+        }
+    }
+
+    async fn reserve_in_table(&self, name: &str, request: Reservation) -> Result<Grant> {
+        let [slot_row, pause_row, interval_row, burst_row] = Schedule::rows(name);
+        let calls = i64::from(request.calls);
+        let extra = i64::from(request.extra);
+        let values = [
+            (&slot_row as _, Type::TEXT),
+            (&pause_row as _, Type::TEXT),
+            (&interval_row as _, Type::TEXT),
+            (&burst_row as _, Type::TEXT),
+            (&calls as _, Type::INT8),
+            (&request.interval as _, Type::INT8),
+            (&extra as _, Type::INT8),
+            (&request.refund.length as _, Type::INT8),
+            (&request.refund.end as _, Type::INT8),
+            (&Reservation::HORIZON as _, Type::INT8),
+        ];
+        let transaction = async |session: &Session| {
+            let lock = session.client.query_typed(LOCK, &values[..1]);
+            let both = try_join(lock, session.client.query_typed(RESERVE, &values));
+            session.transact(OPERATION, &self.reserving, both.map_ok(|(_, rows)| rows)).await
+        };
+        let rows = self.connection.run(OPERATION, &self.reserving, transaction).await?;
+        rows.first().map(read_grant).ok_or_else(|| Error::new(ErrorKind::Other, OPERATION))
+    }
+
+    pub(super) async fn pause(&self, name: &str, request: Pause) -> Result<i64> {
+        let [_, row, ..] = Schedule::rows(name);
+        let row = (&row as _, Type::TEXT);
+        let rows = match request {
+            Pause::Read => self.connection.query(OPERATION, READ_PAUSE, &[row]).await?,
+            Pause::Extend(length) => {
+                self.connection.query(OPERATION, EXTEND_PAUSE, &[row, (&length, Type::INT8)]).await?
+            }
+            Pause::End => self.connection.query(OPERATION, END_PAUSE, &[row]).await?,
+        };
+        Ok(rows.first().map_or(0, |row| row.get(0)))
+    }
+}
+
+fn read_grant(row: &Row) -> Grant {
+    Grant {
+        now: row.get("moment"),
+        first: row.get("first_slot"),
+        spaced: row.get::<_, i64>("spaced").try_into().unwrap_or(0),
+        at_once: row.get::<_, i64>("at_once").try_into().unwrap_or(0),
+        paused_until: row.get("paused_until"),
+        last_interval: row.get("last_interval"),
+    }
 }

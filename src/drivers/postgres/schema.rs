@@ -52,6 +52,10 @@ SELECT
         SELECT FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class AS notes ON notes.oid = attrelid
         WHERE notes.relname = 'notes' AND notes.relnamespace = space.oid AND attname = 'written_by'
     ) AS has_new_notes,
+    EXISTS (
+        SELECT FROM pg_catalog.pg_proc
+        WHERE proname = 'promote' AND pronamespace = space.oid AND prosrc LIKE '%remove_replaced%'
+    ) AS removes_replaced,
     current_setting('synchronous_commit') = 'off' AS confirms_early
 FROM pg_catalog.pg_namespace AS space
 JOIN pg_catalog.pg_class AS messages ON messages.relname = 'messages' AND messages.relnamespace = space.oid
@@ -86,7 +90,8 @@ impl Found {
             _ if !row.get::<_, bool>("has_functions") => Self::Replaced,
             _ if !row.get::<_, bool>("has_keys") => Self::Old(2),
             (KEYED_VERSION.., 12..) => {
-                let version = if row.get("has_new_notes") { version } else { KEYED_VERSION };
+                let is_complete = row.get("has_new_notes") && row.get("removes_replaced");
+                let version = if is_complete { version } else { KEYED_VERSION };
                 match version {
                     _ if !row.get::<_, bool>("has_index") => Self::Unindexed(version),
                     VERSION => Self::Current(version),

@@ -8,13 +8,14 @@ use redis::cmd;
 use super::checks::Checks;
 use super::driver::RedisDriver;
 use super::exclusive::RedisRegistry;
+use super::limits::Limits;
 use super::message::GROUP_HEADER;
 use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::{LOG, browse, limits, retention, scripts};
+use super::{LOG, browse, retention, scripts};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor,
+    Broker, Change, Grant, Hold, Key, ListedQueue, Pause, Published, QueueStats, Reservation, Survey, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::dialer::log_events;
@@ -38,15 +39,14 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let registry =
         RedisRegistry { connection: Connection::new(&servers, "claim"), in_cluster: profile.in_cluster };
     let owners = Owners::new(registry, Arc::new(SystemClock), servers.options.lease);
-    let limits = Connection::new(&servers, "limit");
+    let limits = Limits::new(Connection::new(&servers, "limit"), profile.in_cluster);
     Ok(RedisBackend { servers, connection, limits, publisher, profile, owners }.into_broker())
 }
 
 struct RedisBackend {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
-    /// A slot is valid only briefly, so its request must not wait behind a publish.
-    limits: Arc<Connection>,
+    limits: Limits,
     publisher: Publisher,
     profile: Profile,
     owners: Arc<Owners<RedisRegistry>>,
@@ -189,7 +189,11 @@ impl BuiltinBackend for RedisBackend {
     }
 
     async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        limits::reserve(&self.limits, limit, request).await
+        self.limits.reserve(limit, request).await
+    }
+
+    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
+        self.limits.pause(limit, request).await
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {
@@ -247,7 +251,7 @@ impl BuiltinBackend for RedisBackend {
     async fn close(&self) {
         self.owners.close().await;
         self.owners.registry().connection.close();
-        self.limits.close();
+        self.limits.connection.close();
         self.connection.close()
     }
 }

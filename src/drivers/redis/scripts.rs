@@ -32,6 +32,8 @@ scripts! {
         "keyed/state" "keyed/turns" "keyed/admit" "keyed/fetch";
     KEYED_PAGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/page";
     KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "failures" "keyed/settle";
+    LIMIT_PAUSE = "limit/state" "limit/pause";
+    LIMIT_RESERVE = "limit/state" "limit/reserve";
     OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";
     OWNER = "stream" "owner";
     OWNERSHIP = "now" "ownership";
@@ -42,7 +44,6 @@ scripts! {
     PUBLISH_ONCE = "now" "signal" "claimed" "postpone" "publish_once";
     QUICK_FETCH = "now" "read" "quick_fetch";
     REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
-    RESERVE = "reserve";
     RETENTION = "stream" "now" "ids" "retention";
     SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "failures" "settle";
     STATS = "stream" "now" "claimed" "ids" "queue" "stats";

@@ -12,8 +12,8 @@ use super::leases::Source;
 use super::options::{Mode, Options};
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Published, QueueStats, Reservation, Survey,
-    Visitor,
+    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Published, QueueStats, Reservation,
+    Survey, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -117,6 +117,10 @@ impl BuiltinBackend for SqliteBackend {
 
     async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
         limits::reserve(&self.database, limit, request).await
+    }
+
+    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
+        limits::pause(&self.database, limit, request).await
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {

@@ -65,6 +65,9 @@ impl Settings {
 fn expand(script: &str) -> String {
     script
         .replace("{NOW}", "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)")
+        .replace("{REPLACE}", include_str!("keyed/replace.sql"))
+        .replace("{REPLACED}", include_str!("keyed/replaced.sql"))
+        .replace("{IS_LATEST}", include_str!("keyed/is_latest.sql"))
         .replace("{KEY}", include_str!("keyed/key.sql"))
         .replace("{PARKING}", &PARKING.to_string())
 }
@@ -79,7 +82,16 @@ fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) 
                     services keep running";
         return Err(Failure::Rejected(Error::new(ErrorKind::Unsupported, operation).with_message(text)));
     }
-    Ok(transaction.connection.execute_batch(&expand(include_str!("keyed/schema.sql")))?)
+    transaction.connection.execute_batch(&expand(include_str!("keyed/schema.sql")))?;
+    upgrade(transaction.connection)
+}
+
+/// Adds the triggers for `latest_only` to a file that has had a keyed queue.
+pub(super) fn upgrade(connection: &Connection) -> Outcome<()> {
+    if connection.prepare("SELECT 1 FROM sqlite_master WHERE name = 'windlass_notes'")?.exists([])? {
+        connection.execute_batch(&expand(include_str!("keyed/latest.sql")))?;
+    }
+    Ok(())
 }
 
 pub(super) async fn create(database: &Database, queue: &str, max_per_key: u32) -> Result<Option<u32>> {

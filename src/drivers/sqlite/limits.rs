@@ -1,34 +1,75 @@
-//! Stores shared rate limits.
+//! Stores shared rate limits, each in up to four rows.
 
 use std::time::UNIX_EPOCH;
 
 use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
+use super::errors::Outcome;
 use super::jobs::Access;
 use super::schema;
-use crate::broker::{Grant, Reservation};
+use super::transaction::Transaction;
+use crate::broker::{Grant, Pause, Reservation, Schedule};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 
+const FIND_TABLE: &str = "SELECT 1 FROM sqlite_master WHERE name = 'windlass_limits'";
 const READ: &str = "SELECT last_slot FROM windlass_limits WHERE name = ?1";
 const WRITE: &str = "INSERT OR REPLACE INTO windlass_limits VALUES (?1, ?2)";
 
 pub(super) async fn reserve(database: &Database, name: &str, request: Reservation) -> Result<Grant> {
-    let name = name.to_owned();
-    let access = if request.calls == 0 { Access::Create } else { Access::Write };
-    let granted = database.run(Call::of_source(Reservation::OPERATION, access), move |transaction| {
-        if access == Access::Create {
-            schema::create(transaction.connection)?;
-        }
-        let stored = transaction.prepare(READ)?.query_row([&name], |row| row.get(0)).optional()?;
-        let mut last = stored.unwrap_or(0);
-        let now = SystemClock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let grant = request.apply(&mut last, now.try_into().unwrap_or_default());
-        if stored != Some(last) {
-            transaction.execute(WRITE, (&name, last))?;
-        }
-        Ok(grant)
+    if request.calls == 0 {
+        create_table(database).await?;
+    }
+    let rows = Schedule::rows(name);
+    let granted = database.run(Call::of_source(Reservation::OPERATION, Access::Write), move |transaction| {
+        update(transaction, &rows, |schedule, now| request.apply(schedule, now))
     });
     granted.await
+}
+
+/// Looks for the table first, because creating it waits for the disk, and a program may open a limit for each message.
+async fn create_table(database: &Database) -> Result<()> {
+    let exists = database
+        .run_if_created(Call::of_source(Reservation::OPERATION, Access::Read), |transaction| {
+            Ok(transaction.prepare(FIND_TABLE)?.exists([])?)
+        });
+    if exists.await? != Some(true) {
+        let call = Call::of_source(Reservation::OPERATION, Access::Create);
+        database.run(call, |transaction| schema::create(transaction.connection)).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn pause(database: &Database, name: &str, request: Pause) -> Result<i64> {
+    let rows = Schedule::rows(name);
+    let access = if matches!(request, Pause::Read) { Access::Read } else { Access::Durable };
+    let left = database.run(Call::of_source(Reservation::OPERATION, access), move |transaction| {
+        update(transaction, &rows, |schedule, now| request.apply(&mut schedule.paused_until, now))
+    });
+    left.await
+}
+
+/// Calls `change` with the stored schedule and the time, and writes the values that differ afterwards.
+fn update<T>(
+    transaction: &mut Transaction<'_>,
+    rows: &[String; 4],
+    change: impl FnOnce(&mut Schedule, i64) -> T,
+) -> Outcome<T> {
+    let mut stored = [0; 4];
+    for (value, row) in stored.iter_mut().zip(rows) {
+        *value = transaction.prepare(READ)?.query_row([row], |row| row.get(0)).optional()?.unwrap_or(0);
+    }
+    let [last_slot, paused_until, last_interval, spent] = stored;
+    let mut schedule = Schedule { last_slot, paused_until, last_interval, spent };
+    let now = SystemClock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+    let output = change(&mut schedule, now.try_into().unwrap_or_default());
+
+    let changed = [schedule.last_slot, schedule.paused_until, schedule.last_interval, schedule.spent];
+    for ((row, before), after) in rows.iter().zip(stored).zip(changed) {
+        if before != after {
+            transaction.execute(WRITE, (row, after))?;
+        }
+    }
+    Ok(output)
 }

@@ -2,8 +2,8 @@
 
 use rusqlite::Connection;
 
-use super::SCHEMA;
 use super::errors::{Failure, Outcome};
+use super::{SCHEMA, keyed};
 use crate::broker::Migration;
 
 /// Released processes refuse a higher number, so additions are recognized by their presence.
@@ -47,6 +47,7 @@ pub(super) fn create(connection: &Connection) -> Outcome<u32> {
     connection.execute_batch(SCHEMA)?;
     if is_migrated(connection)? {
         connection.execute_batch(KEEP_STORED_AT)?;
+        keyed::upgrade(connection)?;
     }
     Ok(earlier)
 }

@@ -58,6 +58,19 @@ async fn a_keyed_queue_protects_the_updates_of_one_key_and_no_others() {
 }
 
 #[tokio::test]
+async fn a_replaced_message_is_not_missed() {
+    let start = async |broker: Broker, database: Database| {
+        let handler = move |amount, context| read_change_write(database.clone(), amount, context);
+        QueueConsumer::new(broker.source("orders").await?, handler).max_concurrent(4).start()
+    };
+    let test = CrashTest::new(async || Database::default(), start).keyed_queue("orders", 1);
+    let test = ["1", "40", "2"]
+        .into_iter()
+        .fold(test, |test, amount| test.publish("orders", Message::new(amount).with_key("a").latest_only()));
+    check_total(test.seeds(30)).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_handler_that_returns_ok_when_it_is_cancelled_is_found() {
     let test = |when_cancelled: fn() -> Handled| {
         handled_by(move |database, amount, context| async move {

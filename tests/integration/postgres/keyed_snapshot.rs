@@ -7,6 +7,7 @@ use windlass::{Broker, Message};
 use crate::idle::counting_server;
 use crate::keyed::{fill, publish};
 use crate::support::keyed_cases::{Trial, keyed_tests};
+use crate::support::latest_cases::latest_tests;
 use crate::support::{Server, receive, until};
 use crate::work::{hold_snapshot, pages};
 use crate::{connect, migrate, new_database, start_server, url};
@@ -15,6 +16,7 @@ const PROMOTE: &str = "SELECT windlass.promote('orders', false)";
 const PROMOTIONS: &str = "%FROM windlass.promote%";
 
 keyed_tests!(with_heads_at_each_step());
+latest_tests!(with_heads_at_each_step());
 
 /// Returns a broker on which each scan seems to have read many dead rows.
 async fn with_heads_at_each_step() -> Broker {

@@ -14,6 +14,7 @@ mod inbox;
 mod keyed;
 mod keyed_snapshot;
 mod keyed_upgrade;
+mod latest;
 mod ledger;
 mod messages;
 mod migration;

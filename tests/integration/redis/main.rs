@@ -15,6 +15,7 @@ mod idle;
 mod keyed;
 mod large_entries;
 mod ledger;
+mod limits;
 mod long_poll;
 mod messages;
 mod mixed;

@@ -6,9 +6,9 @@ use std::ops::Range;
 use futures::TryStreamExt;
 use windlass::{Broker, Message};
 
-use crate::databases::on_databases;
 use crate::peer::{Outcome, QUEUE, Request, describe, sample};
-use crate::support::receive;
+use crate::support::sqlite::File;
+use crate::support::{Server, on_databases, receive};
 use crate::{DELAY, Process, Version, expect_empty};
 
 async fn both_keep_the_order_of_a_queue_that_the_release_created(url: &str) {
@@ -53,6 +53,45 @@ async fn hand_over_a_key(one: &Process, other: &Process) {
 
 async fn expect_message(process: &Process, request: Request, id: &str, attempt: u32) {
     assert_eq!(process.ask(request).await, describe(&sample().with_id(id).with_attempt(attempt)));
+}
+
+async fn the_release_consumes_and_redrives_marked_messages(url: &str) {
+    let released = Process::start(Version::Released, url).await;
+    released.ask(Request::CreateKeyedQueue).await;
+    let broker = windlass::open(url).await.unwrap();
+    broker.migrate().await.unwrap();
+    publish_marked(&broker, &["a1"]).await;
+    expect_message(&released, Request::Receive(Outcome::DeadLetter), "a1", 1).await;
+    publish_marked(&broker, &["a2"]).await;
+    expect_message(&released, Request::Hold, "a2", 1).await;
+    publish_marked(&broker, &["a3", "a4"]).await;
+
+    let restarted = Process::start(Version::Released, url).await;
+    restarted.ask(Request::CreateKeyedQueue).await;
+    assert_eq!(restarted.ask(Request::Redrive).await, 1);
+    released.ask(Request::Settle(Outcome::Ack)).await;
+    for id in ["a4", "a1"] {
+        expect_message(&restarted, Request::Receive(Outcome::Ack), id, 1).await;
+    }
+    expect_empty(url).await;
+}
+
+async fn publish_marked(broker: &Broker, ids: &[&str]) {
+    for id in ids {
+        broker.publish(QUEUE, sample().with_id(*id).with_key("a").latest_only()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_redrive_by_the_release_replaces_nothing_on_postgres() {
+    let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off"]).await;
+    let url = format!("postgres://postgres@127.0.0.1:{}/postgres", server.port());
+    the_release_consumes_and_redrives_marked_messages(&url).await;
+}
+
+#[tokio::test]
+async fn a_redrive_by_the_release_replaces_nothing_on_sqlite() {
+    the_release_consumes_and_redrives_marked_messages(&File::new().url()).await;
 }
 
 async fn publish(broker: &Broker, numbers: Range<u32>) {

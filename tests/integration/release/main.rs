@@ -4,7 +4,6 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod databases;
 mod kafka_groups;
 mod keyed;
 mod peer;

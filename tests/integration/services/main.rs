@@ -8,6 +8,7 @@ mod errors;
 mod examples;
 mod monitoring;
 mod permissions;
+mod quotas;
 mod requeues;
 
 use windlass_integration as support;

@@ -10,6 +10,7 @@ pub mod bullmq;
 mod certificates;
 #[path = "../../support/compressed.rs"]
 pub mod compressed;
+mod databases;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 #[cfg(feature = "nats")]

@@ -20,6 +20,7 @@ fn row(facts: &BrokerFacts) -> String {
         &format!("`{}`", facts.feature),
         if delays(900) && !delays(901) { "15 minutes" } else { yes(delays(365 * 86_400)) },
         if has_keys("orders.fifo") && !has_keys("orders") { "FIFO" } else { yes(has_keys("orders")) },
+        yes(facts.has_latest_only),
         yes(facts.has_topics),
         match facts.routing {
             Routing::None => "no",

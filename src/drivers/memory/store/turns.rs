@@ -19,6 +19,8 @@ pub(super) struct Turns {
     limit: Option<u32>,
     /// False if the imitated broker leaves the order of retries to the consumer.
     covers_retries: bool,
+    /// False if the imitated broker runs every message.
+    has_latest_only: bool,
     lines: BTreeMap<String, Line>,
     /// The key of each message in a line.
     keys: BTreeMap<u64, String>,
@@ -29,9 +31,15 @@ pub(super) struct Turns {
 struct Line {
     active: BTreeSet<u64>,
     waiting: BTreeSet<u64>,
+    /// The waiting message that the next marked publish replaces.
+    latest: Option<u64>,
 }
 
 impl Turns {
+    pub(super) fn new(has_latest_only: bool) -> Self {
+        Self { has_latest_only, ..Self::default() }
+    }
+
     fn has_room(&self, line: &Line) -> bool {
         self.limit.is_none_or(|limit| line.active.len() < limit as usize)
     }
@@ -60,6 +68,24 @@ impl Turns {
         self.promote(&key)
     }
 
+    /// Lets a message that was just published replace the older marked one in its line. If it has its turn, none waits.
+    pub(super) fn replace_older(&mut self, number: u64) {
+        // A message that expires would take the older one with it.
+        let replaces = self.has_latest_only
+            && self
+                .waiting
+                .get(&number)
+                .is_some_and(|new| new.message.is_latest_only() && new.expires_at.is_none());
+        if replaces
+            && let Some(line) = self.keys.get(&number).and_then(|key| self.lines.get_mut(key))
+            && let Some(older) = line.latest.replace(number)
+        {
+            line.waiting.remove(&older);
+            self.waiting.remove(&older);
+            self.keys.remove(&older);
+        }
+    }
+
     /// Removes a message from its line, and returns the one that gets its turn.
     fn remove(&mut self, number: u64) -> Option<Stored> {
         let key = self.keys.remove(&number)?;
@@ -78,11 +104,21 @@ impl Turns {
         let line = self.lines.get_mut(key).filter(|_| has_room)?;
         let number = line.waiting.pop_first()?;
         line.active.insert(number);
-        self.waiting.remove(&number)
+        line.latest.take_if(|latest| *latest == number);
+        let mut next = self.waiting.remove(&number)?;
+        // As in a database, where no program that receives the message may publish its mark again.
+        if self.has_latest_only && next.message.is_latest_only() {
+            next.message = next.message.without_latest();
+        }
+        Some(next)
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self { limit: self.limit, covers_retries: self.covers_retries, ..Self::default() };
+        *self = Self {
+            limit: self.limit,
+            covers_retries: self.covers_retries,
+            ..Self::new(self.has_latest_only)
+        };
     }
 
     pub(super) fn count(&self, now: Instant) -> Option<KeyCounts> {
@@ -125,7 +161,11 @@ impl Queue {
         let mut backlog =
             Vec::from_iter(take(&mut self.turns.waiting).into_values().chain(take(&mut self.ready)));
         backlog.sort_by_key(|stored| stored.number);
-        self.turns = Turns { limit, covers_retries: keying != Keying::Partitions, ..Turns::default() };
+        self.turns = Turns {
+            limit,
+            covers_retries: keying != Keying::Partitions,
+            ..Turns::new(self.turns.has_latest_only)
+        };
         for entry in self.in_flight.values_mut() {
             entry.stored.position = entry.stored.number;
             if let Some(key) = self.turns.register(&entry.stored) {

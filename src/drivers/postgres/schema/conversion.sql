@@ -36,7 +36,9 @@ BEGIN
     ), changed AS (
         UPDATE windlass.messages AS message SET
             message_key = key, due_at = windlass.parked(due_at),
-            turn = CASE WHEN turn IS NULL AND delivery = 0 AND due_at > clock_timestamp() THEN 2 ELSE 1 END
+            turn = CASE WHEN turn IS NULL AND delivery = 0 AND due_at > clock_timestamp() THEN 2 ELSE 1 END,
+            properties = CASE WHEN properties::text LIKE '%"windlass-latest"%' AND windlass.is_latest_only(properties)
+                THEN windlass.without_latest(properties) ELSE properties END
         FROM chosen WHERE message.ctid = place AND message.tableoid = part AND is_ours
         RETURNING key, message.number, CASE turn WHEN 2 THEN windlass.unparked(due_at) ELSE now() END AS noted_for
     ), noted AS (

@@ -46,6 +46,8 @@ CREATE OR REPLACE FUNCTION windlass.join_key() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     is_keyed bool := true;
+    -- False for a copy of a row, and for one that moves to another partition.
+    is_new bool := NEW.turn IS NULL AND NEW.delivery = 0 AND (NEW.stored_at >= statement_timestamp()) IS TRUE;
 BEGIN
     IF TG_RELID <> 'windlass.messages'::regclass AND pg_partition_root(TG_RELID) IS DISTINCT FROM 'windlass.messages'::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
@@ -54,11 +56,17 @@ BEGIN
     IF NEW.turn > 0 AND NEW.due_at >= windlass.parked('epoch') THEN
         NEW.due_at := windlass.unparked(NEW.due_at);
     END IF;
+    IF NOT is_new AND NEW.properties::text LIKE '%"windlass-latest"%' THEN
+        NEW.properties := windlass.without_latest(NEW.properties);
+    END IF;
     IF current_setting('windlass.keyed_queue', true) IS DISTINCT FROM NEW.queue THEN
         -- The lock keeps a conversion out, so the answer holds for the further messages of this transaction.
         PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(NEW.queue) & 1023);
         is_keyed := EXISTS (SELECT FROM windlass.queues WHERE name = NEW.queue AND max_per_key IS NOT NULL);
-        PERFORM set_config(CASE WHEN is_keyed THEN 'windlass.keyed_queue' ELSE 'windlass.plain_queue' END, NEW.queue, true);
+        -- The rows for a known plain queue skip this trigger, but each moved one must lose its mark.
+        IF is_keyed OR is_new THEN
+            PERFORM set_config(CASE WHEN is_keyed THEN 'windlass.keyed_queue' ELSE 'windlass.plain_queue' END, NEW.queue, true);
+        END IF;
     END IF;
     NEW.message_key := CASE WHEN is_keyed THEN windlass.key_of(NEW.properties) END;
     NEW.turn := CASE WHEN NEW.message_key IS NULL THEN NULL WHEN NEW.due_at > clock_timestamp() THEN 2 ELSE 1 END;
@@ -77,6 +85,7 @@ DECLARE
     new_key text;
     new_turn int;
     due timestamptz;
+    loses_mark bool := false;
 BEGIN
     IF TG_RELID <> 'windlass.messages'::regclass AND pg_partition_root(TG_RELID) IS DISTINCT FROM 'windlass.messages'::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
@@ -91,12 +100,13 @@ BEGIN
     due := CASE WHEN OLD.turn > 0 AND NEW.due_at = OLD.due_at THEN windlass.unparked(NEW.due_at) ELSE NEW.due_at END;
     SELECT max_per_key INTO queue_limit FROM windlass.queues WHERE name = NEW.queue;
     IF NEW.queue <> OLD.queue THEN
+        loses_mark := (NEW.properties::text LIKE '%"windlass-latest"%') IS TRUE;
         new_key := CASE WHEN queue_limit IS NOT NULL THEN windlass.key_of(NEW.properties) END;
         IF new_key IS NOT NULL THEN
             -- Its number is old, so it joins the end by its time.
             new_turn := 2;
             due := greatest(due, statement_timestamp());
-        ELSIF OLD.turn IS NULL THEN
+        ELSIF OLD.turn IS NULL AND NOT loses_mark THEN
             RETURN NULL;
         END IF;
     ELSIF OLD.turn > 0 OR queue_limit > 1 AND due > OLD.due_at THEN
@@ -107,7 +117,8 @@ BEGIN
         RETURN NULL;
     END IF;
     UPDATE windlass.messages
-    SET message_key = new_key, turn = new_turn, due_at = CASE WHEN new_key IS NULL THEN due ELSE windlass.parked(due) END
+    SET message_key = new_key, turn = new_turn, due_at = CASE WHEN new_key IS NULL THEN due ELSE windlass.parked(due) END,
+        properties = CASE WHEN loses_mark THEN windlass.without_latest(properties) ELSE properties END
     WHERE ctid = NEW.ctid AND tableoid = TG_RELID;
     IF new_key IS NOT NULL THEN
         INSERT INTO windlass.notes VALUES (NEW.queue, due, NEW.number, new_key) ON CONFLICT DO NOTHING;

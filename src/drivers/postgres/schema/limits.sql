@@ -1,4 +1,5 @@
--- Reserves up to `wanted` evenly spaced calls of a shared limit, at most `horizon` ahead. All times are microseconds.
+-- Reserves up to `wanted` evenly spaced calls of a shared limit, at most `horizon` ahead. All times are microseconds. Only
+-- processes of version 0.1.3 call it.
 CREATE OR REPLACE FUNCTION windlass.reserve(
     limit_name text, wanted bigint, spacing bigint, horizon bigint, OUT moment bigint, OUT first_slot bigint, OUT calls bigint
 ) LANGUAGE plpgsql AS $$

@@ -58,7 +58,9 @@ BEGIN
     ), promoted AS (
         -- At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
         UPDATE windlass.messages AS message
-        SET turn = 0, due_at = greatest(moment, CASE WHEN delivery <> 0 THEN windlass.unparked(message.due_at) END)
+        SET turn = 0, due_at = greatest(moment, CASE WHEN delivery <> 0 THEN windlass.unparked(message.due_at) END),
+            properties = CASE WHEN properties::text LIKE '%"windlass-latest"%' AND windlass.is_latest_only(properties)
+                THEN windlass.without_latest(properties) ELSE properties END
         FROM chosen WHERE message.ctid = place AND message.tableoid = part AND is_ours
     ), noted AS (
         -- A locked message needs another try. A delayed one can lie before the head of its key, which must go back.
@@ -85,6 +87,9 @@ DECLARE
     moment timestamptz;
     batch record;
     keys text[];
+    newest_keys text[];
+    marked_keys text[];
+    unfinished_keys text[];
     read_before bigint;
     key_count bigint;
     dead_notes bigint;
@@ -112,16 +117,18 @@ BEGIN
         SELECT * FROM windlass.head_of(wanted)
     ), due AS MATERIALIZED (
         SELECT place, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS keys_before FROM (
-            SELECT ctid AS place, coalesce(cardinality(freed_keys), 1) AS size FROM windlass.notes
+            SELECT ctid AS place, greatest(cardinality(freed_keys), 1) AS size FROM windlass.notes
             WHERE queue = wanted AND due_at BETWEEN (SELECT notes_from FROM head) AND moment
             ORDER BY due_at, number LIMIT max_keys
         ) AS note
     ), taken AS (
         DELETE FROM windlass.notes WHERE ctid = ANY(ARRAY(SELECT place FROM due WHERE keys_before < max_keys))
-        RETURNING due_at, message_key || freed_keys AS note_keys
+        RETURNING due_at, number, message_key || freed_keys AS note_keys, cardinality(freed_keys) = 0 AS may_replace
     )
     SELECT * INTO batch FROM head, (SELECT count(*) AS live_notes FROM due) AS live, (
-        SELECT array_agg(key) AS keys, max(due_at) AS last_due
+        SELECT array_agg(key) AS keys, max(due_at) AS last_due,
+            array_agg(key) FILTER (WHERE may_replace) AS marked_keys,
+            array_agg(number) FILTER (WHERE may_replace) AS marked_numbers
         FROM taken, unnest(note_keys) AS key WHERE key IS NOT NULL
     ) AS noted;
     dead_notes := windlass.entries_read('windlass.notes_pkey') - read_before - batch.live_notes;
@@ -135,19 +142,31 @@ BEGIN
     has_more := coalesce(cardinality(keys) >= max_keys, false);
     IF has_more THEN
         -- A new key must not wait for the notes of a long backlog.
-        keys := keys || ARRAY(
+        newest_keys := ARRAY(
             SELECT key FROM (
                 SELECT message_key || freed_keys AS note_keys FROM windlass.notes
                 WHERE queue = wanted AND due_at BETWEEN batch.last_due AND moment
                 ORDER BY due_at DESC, number DESC LIMIT 200
             ) AS newest, unnest(note_keys) AS key WHERE key IS NOT NULL LIMIT 500
         );
+        keys := keys || newest_keys;
     END IF;
     IF rechecks THEN
         keys := keys || ARRAY(
             SELECT message_key FROM windlass.messages WHERE queue = wanted AND due_at >= windlass.parked('epoch')
             ORDER BY due_at, number LIMIT 1000
         );
+    END IF;
+
+    IF batch.marked_keys IS NOT NULL THEN
+        -- The variable drops the collation of the keys. It would pass to `wanted`, which then matches no index.
+        marked_keys := batch.marked_keys || newest_keys;
+        unfinished_keys := windlass.remove_replaced(wanted, marked_keys, batch.marked_numbers, moment);
+    END IF;
+    IF unfinished_keys IS NOT NULL THEN
+        -- Their turns would go to replaced messages.
+        keys := ARRAY(SELECT unnest(keys) EXCEPT SELECT unnest(unfinished_keys));
+        has_more := true;
     END IF;
 
     IF keys IS NOT NULL AND settings.max_per_key IS NOT NULL THEN

@@ -38,8 +38,11 @@ BEGIN
                 SCHEMA = 'windlass', TABLE = 'messages', CONSTRAINT = 'messages_queue_fkey';
         END IF;
         IF is_keyed AND TG_OP = 'INSERT' THEN
-            INSERT INTO windlass.notes
-            SELECT wanted, windlass.unparked(min(due_at)), min(number), message_key FROM added
+            -- With empty `freed_keys`, the note makes `promote` look for replaced messages. Other keys are spared that.
+            INSERT INTO windlass.notes (queue, due_at, number, message_key, freed_keys)
+            SELECT wanted, windlass.unparked(min(due_at)), min(number), message_key, CASE WHEN bool_or(
+                turn = 1 AND properties::text LIKE '%"windlass-latest"%' AND windlass.is_latest_only(properties)
+            ) THEN '{}'::text[] END FROM added
             WHERE queue = wanted AND turn IS NOT NULL GROUP BY message_key, CASE turn WHEN 2 THEN due_at END
             ON CONFLICT DO NOTHING;
         END IF;

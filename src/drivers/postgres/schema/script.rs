@@ -37,7 +37,7 @@ $schema$;
 }
 
 pub(crate) const WHOLE: &str = script!(
-    part!("tables" "publishing" "queues" "keyed" "heads" "promote" "conversion" "limits" "progress" "grants"),
+    part!("tables" "publishing" "queues" "keyed" "heads" "latest" "promote" "conversion" "limits" "progress" "grants"),
     part!("inspect" "lock" "alter_queues" "alter_messages" "alter_notes" "triggers")
 );
 

@@ -1,11 +1,12 @@
 //! Runs cases on the brokers that store keyed queues and shared limits.
 
 /// Declares a test of each case for PostgreSQL, Redis and SQLite. A case takes the URL of an unused broker.
+#[macro_export]
 macro_rules! on_databases {
     ($($case:ident),+) => {$(
         mod $case {
-            use $crate::support::Server;
-            use $crate::support::sqlite::File;
+            use $crate::Server;
+            use $crate::sqlite::File;
 
             #[tokio::test]
             async fn postgres() {
@@ -27,5 +28,3 @@ macro_rules! on_databases {
         }
     )+};
 }
-
-pub(crate) use on_databases;

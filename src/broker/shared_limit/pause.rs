@@ -1,0 +1,77 @@
+//! Pauses a limit for all its users.
+
+use std::time::Duration;
+
+use super::schedule::{Pause, Reservation};
+use super::{LOG, SharedLimit};
+use crate::error::{Escaped, Result};
+use crate::warnings::limited_warn;
+
+/// Long enough for a daily quota. After it, the next call asks the service again.
+const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
+
+/// # Pauses
+impl SharedLimit {
+    /// [Pauses](crate::guide::limits#obey-retry-after) the limit in all processes, for example for the `Retry-After` of a
+    /// service. Returns the time until the pause ends.
+    ///
+    /// The pause takes effect within 500 ms, and outlasts a restart. It never shortens an earlier one. A `duration` of more
+    /// than 24 hours counts as 24 hours.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// # let broker = windlass::open("memory:").await?;
+    /// let limit = broker.shared_limit("payments-api", 100, Duration::from_secs(1)).await?;
+    /// limit.pause(Duration::from_secs(30)).await?;
+    /// assert!(limit.paused_for().await?.is_some());
+    /// limit.resume().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The error of the store. The limit may not be paused then.
+    pub async fn pause(&self, duration: Duration) -> Result<Duration> {
+        let name = &self.0.name;
+        if duration > LONGEST_PAUSE {
+            limited_warn!(
+                self.0.long_pauses, self.0.store.clock().now(), target: LOG, limit = %Escaped(name), requested = ?duration,
+                "the pause of the shared limit is shortened to 24 hours; `resume` ends it sooner"
+            );
+        }
+        let length = duration.min(LONGEST_PAUSE).as_micros().try_into().unwrap_or(i64::MAX);
+        let left = self.change_pause(Pause::Extend(length)).await?;
+        tracing::info!(target: LOG, limit = %Escaped(name), ?left, "the shared limit is paused");
+        Ok(left)
+    }
+
+    /// Returns the time until the current pause ends, or `None` if there is none. Takes a round trip to the store.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store.
+    pub async fn paused_for(&self) -> Result<Option<Duration>> {
+        let left = self.change_pause(Pause::Read).await?;
+        Ok(Some(left).filter(|left| !left.is_zero()))
+    }
+
+    /// Ends the current pause, if there is one. Calls that wait for it start within 10 s.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store.
+    pub async fn resume(&self) -> Result<()> {
+        self.change_pause(Pause::End).await.map(drop)
+    }
+
+    async fn change_pause(&self, request: Pause) -> Result<Duration> {
+        let name = &*self.0.name;
+        let left = self.0.store.only_builtin(Reservation::OPERATION)?.pause_limit(name, request).await;
+        let left = left.map_err(|error| error.with_context("limit", name))?;
+        Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
+    }
+}
