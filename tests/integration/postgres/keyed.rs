@@ -117,8 +117,11 @@ async fn a_delete_from_a_partition_and_a_move_to_another_one_free_the_key() {
     trial.publish(&["a1", "a2", "a3", "a4"]).await;
     let _first = trial.expect(["a1"]).await;
     owner.batch_execute("BEGIN; DELETE FROM windlass.orders WHERE id = 'a1'").await.unwrap();
-    let notes = owner.query("SELECT FROM windlass.notes WHERE queue = 'orders'", &[]).await.unwrap();
-    assert_eq!(notes.len(), 1, "without a note, the key would wait for a recheck");
+    // The ack of the marker in `expect` has left a note too, which stays until the source polls again.
+    let own_notes = "SELECT message_key FROM windlass.notes WHERE written_by = pg_current_xact_id()";
+    let notes = owner.query(own_notes, &[]).await.unwrap();
+    let keys: Vec<&str> = notes.iter().map(|note| note.get(0)).collect();
+    assert_eq!(keys, ["a"], "without a note, the key would wait for a recheck");
     owner.batch_execute("COMMIT").await.unwrap();
     let [second] = trial.expect(["a2"]).await;
     trial.source.nack(second, Nack::dead_letter("test")).await.unwrap();
