@@ -65,7 +65,6 @@ impl Settings {
 fn expand(script: &str) -> String {
     script
         .replace("{NOW}", "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)")
-        .replace("{REPLACE}", include_str!("keyed/replace.sql"))
         .replace("{REPLACED}", include_str!("keyed/replaced.sql"))
         .replace("{IS_LATEST}", include_str!("keyed/is_latest.sql"))
         .replace("{KEY}", include_str!("keyed/key.sql"))
