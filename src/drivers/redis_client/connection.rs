@@ -119,7 +119,7 @@ fn closed() -> Error {
 
 impl reconnect::Link for Link {
     fn is_usable(&self) -> bool {
-        !self.watch.has_ended() && !self.session.ended.is_cancelled() && !self.silence.is_cancelled()
+        !self.watch.has_ended() && self.session.is_open() && !self.silence.is_cancelled()
     }
 }
 

@@ -50,11 +50,12 @@ impl<'a> Request<'a> {
 pub(crate) struct Session {
     redis: MultiplexedConnection,
     pub(crate) host: Address,
+    /// Cancelled when the socket has closed, but not when the runtime ends.
     pub(crate) ended: CancellationToken,
     pub(super) replicas: Replicas,
     scripts: SentScripts,
     progress: ReadProgress,
-    _task: AbortOnDropHandle<()>,
+    task: AbortOnDropHandle<()>,
 }
 
 impl Session {
@@ -69,10 +70,10 @@ impl Session {
             AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(QUEUED_COMMANDS);
         let opened = MultiplexedConnection::new_with_config(&info, socket, config).await;
         let ((redis, traffic), ended) = (opened.map_err(classify_first)?, CancellationToken::new());
-        let guard = ended.clone().drop_guard();
+        let notice = ended.clone();
         let task = tokio::spawn(async move {
             traffic.await;
-            drop(guard);
+            notice.cancel();
         });
         let replicas = Replicas::new(redis.clone());
         Ok(Self {
@@ -82,8 +83,13 @@ impl Session {
             replicas,
             scripts: SentScripts::default(),
             progress,
-            _task: AbortOnDropHandle::new(task),
+            task: AbortOnDropHandle::new(task),
         })
+    }
+
+    /// Returns false if the socket has closed, or the runtime that has opened it has ended.
+    pub(super) fn is_open(&self) -> bool {
+        !self.ended.is_cancelled() && !self.task.is_finished()
     }
 
     /// Logs in. Without a password, checks that the server needs none.

@@ -16,9 +16,10 @@ use tokio::runtime::Runtime;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
+use windlass::connection::{ConnectionEvent, Settings};
 use windlass::consumer::{RetryPolicy, Status, header_key};
 use windlass::source::{DeadLetter, Nack, Settlement};
-use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
+use windlass::{Broker, Connector, ConsumerHandle, Context, HandlerError, QueueConsumer};
 
 use crate::sites::{Site, numbered, on_each_broker};
 use crate::support::rabbit::{Node, Options, Raw};
@@ -212,6 +213,29 @@ async fn end_a_loop_with_its_runtime(site: Site) {
         assert_eq!(left, 0, "messages of the {queue} loop have stayed in flight");
         source.close().await.unwrap();
     }
+}
+
+on_each_broker!(the_end_of_a_runtime_is_no_lost_connection);
+
+async fn the_end_of_a_runtime_is_no_lost_connection(site: Site) {
+    site.broker.create_queue("unclosed").await.unwrap();
+    let (sender, losses) = std::sync::mpsc::channel();
+    let connector = Connector::new(Settings::new(&site.url)).on_event(move |event| {
+        if let ConnectionEvent::Lost { error, .. } = event {
+            _ = sender.send(error.to_string());
+        }
+    });
+    let thread = std::thread::spawn(move || {
+        let runtime = Runtime::new().unwrap();
+        let broker = runtime.block_on(connector.connect()).unwrap();
+        runtime.block_on(broker.publish("unclosed", "{}")).unwrap();
+        // As when `main` returns while a task has the broker, and the runtime drops that task last.
+        drop(runtime);
+        drop(broker);
+    });
+    until("the program ends", async || thread.is_finished()).await;
+    thread.join().unwrap();
+    assert_eq!(losses.try_recv().ok(), None);
 }
 
 mod a_handler_that_outlasts_the_consumer_timeout_occupies_one_worker_and_ends_as_a_dead_letter {
