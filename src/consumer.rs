@@ -363,7 +363,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// Keeps the order of each [key](Message::with_key), also through retries, where the broker leaves that to the consumer.
     ///
     /// Kafka and RabbitMQ need this line. There, it is [`ordered_by`](Self::ordered_by) with
-    /// [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of 1, it
+    /// [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::ordering#keyed-queues) with a limit of 1, it
     /// has no effect and no cost, so one program runs on all of them. Do not use it with a higher limit.
     pub fn ordered_by_key(mut self) -> Self {
         self.settings.ordered_by = Some(KeyOf::Own);
@@ -384,9 +384,9 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// ```
     ///
     /// A message that waits for its key occupies no worker. The consumer reads past it, up to
-    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#ordering-within-one-process), unless
+    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::ordering#within-one-process), unless
     /// you add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other, and
-    /// warn when they notice each other. A [keyed queue](crate::guide::keyed_queues) keeps the order across processes.
+    /// warn when they notice each other. A [keyed queue](crate::guide::ordering#keyed-queues) keeps the order across processes.
     pub fn ordered_by<K: Into<String>>(
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,

@@ -72,7 +72,7 @@
 //!
 //! With [`ordered_by`](crate::QueueConsumer::ordered_by), no message arrives before an earlier one of its key, and two instances
 //! meet only with different keys, or with the same message. In production, that needs a
-//! [broker that keeps this order](crate::guide::prefetch#ordering-within-one-process). A duplicate or a retry can still arrive after a later message.
+//! [broker that keeps this order](crate::guide::ordering#within-one-process). A duplicate or a retry can still arrive after a later message.
 //!
 //! If a fault ends the start function with an error, as at a failed ack, the service starts again. It also does so after a failed
 //! publish outside of a consumer, which may have ended a task.
@@ -289,7 +289,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
         self
     }
 
-    /// Creates a [keyed queue](crate::guide::keyed_queues) for each run. A service that calls `create_keyed_queue` does not
+    /// Creates a [keyed queue](crate::guide::ordering#keyed-queues) for each run. A service that calls `create_keyed_queue` does not
     /// need this.
     ///
     /// With a limit of 1, no message overtakes an earlier one of its key. A message can still be repeated, and a frozen

@@ -33,11 +33,11 @@ page!(from_a_client_loop);
 page!(from_lapin);
 page!(hosting);
 page!(http);
-page!(keyed_queues);
 page!(limits);
 page!(monitoring);
 page!(on_call);
 page!(once);
+page!(ordering);
 page!(outages);
 page!(performance);
 page!(poison_messages);
@@ -53,6 +53,11 @@ page!(topologies);
 page!(upgrading);
 page!(writing_a_driver);
 page!(writing_a_source);
+
+// Earlier releases had these pages, and links to them should still lead to their subjects.
+
+/// Keyed queues are part of [Ordering](crate::guide::ordering#keyed-queues).
+pub mod keyed_queues {}
 
 #[doc = include_str!("guide/links.md")]
 #[doc = include_str!("../CHANGELOG.md")]

@@ -41,7 +41,7 @@
 //! their messages. For example, each updates the same row first. A keyed queue as the destination needs `with_key`, because
 //! the key of `ordered_by` stays in the outbox.
 //!
-//! In a [keyed queue](crate::guide::keyed_queues) with a limit of 1, that order holds with any number of relays, and through
+//! In a [keyed queue](crate::guide::ordering#keyed-queues) with a limit of 1, that order holds with any number of relays, and through
 //! their crashes. Only a duplicate can arrive after a later message. Only such an outbox passes on the mark of
 //! [`Message::latest_only`], and only for a message that is ordered by its own key.
 //!

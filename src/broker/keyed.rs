@@ -27,7 +27,7 @@ impl KeyCounts {
 
 /// # Keyed queues
 impl Broker {
-    /// Creates a [keyed queue](crate::guide::keyed_queues) and its dead-letter queue. Succeeds if they exist.
+    /// Creates a [keyed queue](crate::guide::ordering#keyed-queues) and its dead-letter queue. Succeeds if they exist.
     ///
     /// At most `max_per_key` messages with the same [key](crate::Message::with_key) are in flight at once, in all processes
     /// together. A limit of 1 keeps the order of each key. A higher limit shares the workers among the keys.
@@ -67,7 +67,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::keyed_queues#convert-a-queue), changes
+    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::ordering#convert-a-queue), changes
     /// its limit, or with `None` converts it back to a plain queue.
     ///
     /// **A keyed queue needs consumers of windlass 0.1.3 or later.** Convert it back before you roll back to an earlier

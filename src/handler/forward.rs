@@ -82,7 +82,7 @@ impl Forward {
         self.send_after(queue, payload, Duration::ZERO)
     }
 
-    /// Like [`send`](Self::send), with the [key](Message::with_key) for a [keyed queue](crate::guide::keyed_queues).
+    /// Like [`send`](Self::send), with the [key](Message::with_key) for a [keyed queue](crate::guide::ordering#keyed-queues).
     ///
     /// ```
     /// # #[cfg(feature = "json")]

@@ -17,7 +17,7 @@ impl Message {
     pub(crate) const DESTINATIONS: [&str; 3] =
         ["windlass-to-queue", "windlass-to-topic", "windlass-to-exchange"];
 
-    /// Sets the key, such as an account or a tenant, by which a [keyed queue](crate::guide::keyed_queues) orders or limits
+    /// Sets the key, such as an account or a tenant, by which a [keyed queue](crate::guide::ordering#keyed-queues) orders or limits
     /// its messages.
     ///
     /// The key is stored in the header `windlass-key`. On Kafka, it is the record key. On an SQS FIFO queue, it is also the

@@ -88,7 +88,7 @@ pub struct QueueStatus {
     pub stuck: Option<StuckReason>,
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
     pub trend: Option<Trend>,
-    /// The limit of a [keyed queue](crate::guide::keyed_queues) on PostgreSQL, SQLite, Redis or in memory.
+    /// The limit of a [keyed queue](crate::guide::ordering#keyed-queues) on PostgreSQL, SQLite, Redis or in memory.
     pub max_per_key: Option<usize>,
     /// The five keys of such a queue that have the most unfinished messages, with their numbers, the largest first.
     pub busiest_keys: Vec<(String, u64)>,
