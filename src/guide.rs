@@ -25,7 +25,6 @@ page!(automatic);
 page!(batches);
 page!(concepts);
 page!(connecting);
-page!(drills);
 page!(existing_queues);
 page!(failures);
 page!(first_consumer);
@@ -55,6 +54,9 @@ page!(writing_a_driver);
 page!(writing_a_source);
 
 // Earlier releases had these pages, and links to them should still lead to their subjects.
+
+/// Broker failures are part of [Outages and stalls](crate::guide::outages#when-the-broker-fails).
+pub mod drills {}
 
 /// Keyed queues are part of [Ordering](crate::guide::ordering#keyed-queues).
 pub mod keyed_queues {}
@@ -88,9 +90,8 @@ pub mod brokers {
     page!("brokers/", sqs);
 }
 
+/// The sources of the examples. The [index](crate::guide#examples) says what each one shows.
 #[cfg(not(doctest))] // cargo already compiles these files
-#[doc = include_str!("guide/links.md")]
-#[doc = include_str!("../docs/examples.md")]
 pub mod examples {
     /// Declares a module that shows the source of an example.
     macro_rules! example {
