@@ -2,8 +2,8 @@
 //! the same code.
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
-//! If your program crashes, stops or loses its connection, no message is lost. A message can arrive twice, so handlers
-//! must [be idempotent](guide::once).
+//! If your program crashes, stops or loses its connection, a durable queue loses no message. A message can arrive twice,
+//! so handlers must [be idempotent](guide::once).
 //!
 //! ```no_run
 //! # #[cfg(feature = "json")]

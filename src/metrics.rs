@@ -28,7 +28,7 @@
 //! |---|---|
 //! | `outcome` | `done`, `not_called`, `interrupted`, and those of [`HandlerError::name`](crate::HandlerError::name) |
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
-//! | `cause` | the [cause](crate::guide::failures#dead-letters) without the part after `:`, such as `retry_exhausted`, or `other` |
+//! | `cause` | the [cause](crate::guide::failures#causes) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
 //! | `reason` | the [reason for a stall](crate::guide::outages#stalls), such as `workers_busy` |
 //!

@@ -21,8 +21,9 @@ use crate::error::Result;
 
 /// A clock for tests. It moves only when the test calls [`advance`](Self::advance). Clones share the time.
 ///
-/// It works on any tokio runtime. On the current-thread one, which `#[tokio::test]` uses by default, concurrent calls also
-/// take their steps in the same order in every run.
+/// It works on any tokio runtime, and waits for the tasks of windlass before it moves. For tasks that you spawn, it
+/// [can only guess](Self::until_idle). On the current-thread runtime, which `#[tokio::test]` uses by default, concurrent
+/// calls also take their steps in the same order in every run.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
