@@ -43,7 +43,7 @@ fn add(gauge: Gauge, queue: &str, reason: &'static str, change: f64) {
         Gauge::HoldingBack => {
             ("windlass_consumers_holding_back", "consumers that are paused or throttled, by reason")
         }
-        Gauge::Stalled => ("windlass_consumers_stalled", "consumers that make no progress, by reason"),
+        Gauge::Stalled => ("windlass_consumers_stalled", "stalled consumers (making no progress), by reason"),
     };
     for_each_version!(|facade| {
         facade::describe_gauge!(name, description);

@@ -89,14 +89,18 @@ fn describe() {
 
         describe_counter!(MESSAGES, Count, "deliveries by outcome and settlement");
         describe_counter!(DEAD_LETTERS, Count, "dead-lettered messages by cause");
-        describe_counter!(SETTLE_ERRORS, Count, "settlements that failed");
+        describe_counter!(SETTLE_ERRORS, Count, "failed settlements (acks and nacks) by error kind");
         describe_histogram!(
             HANDLER_DURATION,
             Seconds,
-            "time from receiving a message to the end of the handler"
+            "time from receiving a message until its handler finishes"
         );
-        describe_histogram!(WAIT, Seconds, "time from the publish to the first call of the handler");
-        describe_histogram!(SETTLE_DURATION, Seconds, "time from the end of the handler to the settlement");
+        describe_histogram!(WAIT, Seconds, "time from publishing a message until its first handler call");
+        describe_histogram!(
+            SETTLE_DURATION,
+            Seconds,
+            "time from the end of a handler call until its message is settled"
+        );
         describe_gauge!(LAST_SUCCESS, Seconds, "Unix time of the last ack");
     });
 }

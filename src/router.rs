@@ -208,8 +208,10 @@ impl<S, O> Router<S, O> {
         handler: impl IntoHandler<S, T, O, M>,
     ) -> Self {
         let Some(kind) = queue.queue_kind() else {
-            let text =
-                format!("the typed queue {:?} has no kind for its route; add `with_kind`", queue.name());
+            let text = format!(
+                "the typed queue {:?} has no kind to route by; add `with_kind` to its definition",
+                queue.name()
+            );
             Arc::make_mut(&mut self.routes).missing_kind = Some(text);
             return self;
         };
@@ -300,8 +302,9 @@ impl<S, O> Router<S, O> {
         if context.lacks_routes() {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 queue = context.sighting().queue,
-                "a wrapper hides the router from its consumer, so an outage of one route can dead-letter all its messages; \
-                 implement `Handler::inner_handler` for the wrapper"
+                "a wrapper hides the router from the consumer, so outages are not detected per route, and \
+                 all messages of a failing route can be dead-lettered; implement `Handler::inner_handler` \
+                 for the wrapper"
             ));
         }
         let message = context.message();

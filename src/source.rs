@@ -263,8 +263,8 @@ pub trait MessageSource: Send + Sync + 'static {
 
 fn lease_without_extend() -> Error {
     Error::new(ErrorKind::Invalid, "renew leases").with_message(
-        "the source declares a lease, but cannot renew it, so a slow message would be handled twice; implement \
-         `MessageSource::extend`, or `inner_source` in a wrapper",
+        "the source declares a lease but cannot renew it, so a message with a slow handler would be handled \
+         twice; implement `MessageSource::extend`, or `inner_source` in a wrapper",
     )
 }
 

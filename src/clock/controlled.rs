@@ -122,8 +122,9 @@ impl ControlledClock {
         loop {
             if let Some(call) = self.0.calls.oldest_awake() {
                 self.hint(format_args!(
-                    "the clock moves on while {call} waits for something else; if that is real work, such as I/O or a timer of \
-                     tokio, use `ControlledClock::new().wait_for_handlers()`"
+                    "the clock is advancing while {call} is waiting for something other than the clock; if \
+                     that is real work, such as I/O or a tokio timer, use \
+                     `ControlledClock::new().wait_for_handlers()`"
                 ));
             }
             if !self.step(end) {
@@ -182,8 +183,9 @@ impl ControlledClock {
     pub(crate) async fn watch_shutdown(&self, awaited: impl Fn() -> String) {
         self.until_standstill(TEST_LIMIT / 10).await;
         let text = format!(
-            "a shutdown waits for {}, and its time limits cannot end while the controlled clock stands still; advance the \
-             clock meanwhile, as in `tokio::join!(consumer.stop(), clock.advance(time))`",
+            "a shutdown is waiting for {}, but its timeouts cannot expire while the controlled clock stands \
+             still; advance the clock at the same time, as in \
+             `tokio::join!(consumer.stop(), clock.advance(time))`",
             awaited()
         );
         // The captured output of a test that hangs is never shown. Without stderr, there is nobody to tell.

@@ -21,8 +21,8 @@ use crate::warnings::{WarningLimit, limited_warn};
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
-const REPLACE_RULE: &str = "to replace this rule for outages, use `RetryPolicy::for_up_to` or a `circuit_breaker`; \
-    `circuit_breaker(None)` switches it off";
+const REPLACE_RULE: &str = "to turn throttling off, use `RetryPolicy::for_up_to`, a `circuit_breaker`, or \
+    `circuit_breaker(None)`";
 
 pub(super) struct Announcer<'a> {
     control: &'a Control,
@@ -49,6 +49,14 @@ fn reason_to_hold_back(status: Status) -> Option<StallReason> {
         Status::Throttled(ThrottleReason::SuspectMessage) => StallReason::SuspectMessage,
         Status::Running | Status::Stopping | Status::Stopped => return None,
     })
+}
+
+/// Returns the word for the [`Status`] of a consumer with this reason to hold back.
+fn status_word(reason: StallReason) -> &'static str {
+    match reason {
+        StallReason::SuspectedOutage | StallReason::SuspectMessage => "throttled",
+        _ => "paused",
+    }
 }
 
 fn kind(routes: &Routes, route: usize) -> &str {
@@ -99,15 +107,15 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route holds back: its messages fail in a row, so it starts 50 a second until one succeeds, and \
-                     postpones the rest; {REPLACE_RULE}"
+                    "a route is throttled: its messages keep failing (suspected outage); until one succeeds, \
+                     at most 50 start per second, and the rest are postponed; {REPLACE_RULE}"
                 );
                 self.hint_at_outage(error);
             }
         }
         for &route in self.suspected.iter().filter(|route| !suspected.contains(route)) {
             if self.alarms.clear(Trouble::Route(route)) {
-                tracing::info!(queue, kind = kind(routes, route), "a route no longer holds back");
+                tracing::info!(queue, kind = kind(routes, route), "a route is no longer throttled");
             }
         }
         self.suspected = suspected;
@@ -170,7 +178,7 @@ impl Announcer<'_> {
             tracing::warn!(
                 queue,
                 reason = reason.name(),
-                "the consumer holds back: {}",
+                "the consumer is throttled: {}",
                 Escaped(explanation)
             );
         }
@@ -195,10 +203,12 @@ impl Announcer<'_> {
                 queue,
                 reason = reason.name(),
                 ?lasted,
-                "the consumer no longer holds back; other messages start again, and any of them can cause a later crash"
+                "the consumer is no longer throttled; other messages are starting again, so any of them \
+                 could be the cause of a later crash"
             );
         } else {
-            tracing::info!(queue, reason = reason.name(), ?lasted, "the consumer no longer holds back");
+            let status = status_word(reason);
+            tracing::info!(queue, reason = reason.name(), ?lasted, "the consumer is no longer {}", status);
         }
     }
 
@@ -208,26 +218,36 @@ impl Announcer<'_> {
             error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
         let explanation = match reason {
             StallReason::SuspectedOutage if is_dead_lettering => {
-                "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
-                 with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
+                "20 messages failed in a row (suspected outage); messages that have no retries or set their \
+                 own attempts are still being dead-lettered; set a `circuit_breaker` to pause the consumer \
+                 instead"
                     .to_owned()
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                format!("20 messages failed in a row, so it starts 50 a second until one succeeds; {REPLACE_RULE}")
+                format!(
+                    "20 messages failed in a row (suspected outage); until one succeeds, at most 50 \
+                     messages start per second; {REPLACE_RULE}"
+                )
+            }
+            // A rate limit or other calls can delay the suspect, and with it the line that names it.
+            StallReason::SuspectMessage => {
+                format!("{}; the id of each suspect is logged just before it runs", reason.explanation())
             }
             _ => reason.explanation().to_owned(),
         };
         let queue = &*self.control.queue;
+        let status = status_word(reason);
         if self.is_trouble(reason) {
             let error = error.as_ref().map(|error| tracing::field::display(Escaped(error)));
             let reason = reason.name();
-            tracing::warn!(queue, reason, error, "the consumer holds back: {}", Escaped(explanation));
+            tracing::warn!(queue, reason, error, "the consumer is {}: {}", status, Escaped(explanation));
         } else {
             tracing::info!(
                 queue,
                 reason = reason.name(),
-                "the consumer holds back: {}",
+                "the consumer is {}: {}",
+                status,
                 Escaped(explanation)
             );
         }
@@ -252,8 +272,9 @@ impl Announcer<'_> {
     fn hint_at_outage(&self, error: Option<Cause>) {
         let Some(error) = error.filter(|_| self.control.clock.controlled().is_some()) else { return };
         ControlledClock::print_hint(format_args!(
-            "20 messages of the queue {:?} failed in a row, so the consumer suspects an outage: it slows down, and \
-             postpones failed messages without using up their attempts; the last error is {}; {REPLACE_RULE}",
+            "20 messages in the queue {:?} failed in a row, so the consumer suspects an outage: it is \
+             throttled, and postpones failed messages without using up their attempts; last error: {}; \
+             {REPLACE_RULE}",
             self.control.queue,
             Escaped(error),
         ));
@@ -317,9 +338,9 @@ impl Announcer<'_> {
         let reason = stall.reason.name();
         match stall.reason {
             StallReason::RateLimit => {
-                tracing::info!(queue, reason, "the consumer has made {}", Escaped(stall))
+                tracing::info!(queue, reason, "the consumer is stalled and has made {}", Escaped(stall))
             }
-            _ => tracing::warn!(queue, reason, "the consumer has made {}", Escaped(stall)),
+            _ => tracing::warn!(queue, reason, "the consumer is stalled and has made {}", Escaped(stall)),
         }
     }
 
@@ -331,7 +352,7 @@ impl Announcer<'_> {
         for call in calls.iter().filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
             limited_warn!(
                 self.long_calls, now, target: module_path!(), queue,
-                "{}; if it hangs, set a `timeout`", Escaped(call.describe(now))
+                "{}; if it is stuck, set a `timeout` to cancel such calls", Escaped(call.describe(now))
             );
             self.long_call = Some(call.since);
         }

@@ -136,7 +136,8 @@ fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut Batch<
             return each.extend(results.into_iter().map(erase));
         }
         Ok(Results::Batch(BatchResult::Each(results))) => Err(HandlerError::failed(format!(
-            "the handler returned {} results for {count} payloads; return one for each, or one for all",
+            "the handler returned {} results for {count} payloads; return one result per payload, or a \
+             single result for the whole batch",
             results.len()
         ))),
         Ok(Results::Batch(BatchResult::All(result))) => result,

@@ -316,7 +316,10 @@ impl Control {
 
     /// Stops the consumer with an error, unless an earlier one has done that.
     pub(super) fn fail(&self, error: Error) {
-        tracing::error!(target: LOG, queue = &*self.queue, error = %Escaped(Chain(&error)), "the consumer ends");
+        tracing::error!(
+            target: LOG, queue = &*self.queue, error = %Escaped(Chain(&error)),
+            "the consumer is stopping because of a fatal error"
+        );
         self.update(|state, _| {
             state.failure.get_or_insert(error);
             state.scheduler.set_mode(Mode::Stopping);

@@ -110,7 +110,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
                 if !state.scheduler.is_releasing() {
                     limited_warn!(
                         control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = in_flight.message.id(),
-                        "a waiting message has lost its lease, so the later ones return to the queue; their order may change"
+                        "the lease of a waiting message expired, so the messages behind it are being \
+                         requeued, and may be handled out of order; if this repeats, use a longer lease"
                     );
                 }
                 // Later messages of the key may still have their lease, and would overtake this one.

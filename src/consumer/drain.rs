@@ -73,14 +73,17 @@ async fn end_workers(control: &Control, tasks: &mut Tasks, timeout: Duration) {
         if let Some(call) = control.calls().first().filter(|_| !shutdown.is_cancelled()) {
             tracing::warn!(
                 target: LOG, queue = &**queue, handler = &*call.handler, id = call.message.id(),
-                "a handler has outlasted `drain_timeout`, and is cancelled; raise the timeout, unless the handler waits for this shutdown"
+                "a handler is still running after `drain_timeout`, and is being cancelled; raise \
+                 `drain_timeout`, unless the handler itself is waiting for the shutdown"
             );
         }
         next_step.cancel();
     }
     if within(&**clock, GRACE, join(&mut tasks.workers)).await.is_none() {
         tracing::error!(
-            target: LOG, queue = &**queue, "a handler blocks its thread and cannot be stopped; use `spawn_blocking` in it"
+            target: LOG, queue = &**queue,
+            "a handler is blocking its thread and cannot be stopped; move its blocking code into \
+             `spawn_blocking`"
         );
         tasks.workers.abort_all();
     }

@@ -31,9 +31,9 @@ impl fmt::Display for FailingKey {
         let Self { text, id, error, .. } = self;
         match text {
             Some(text) => {
-                write!(f, "the message {id:?} holds the key {text:?}, and its last error is {error}")
+                write!(f, "the message {id:?} holds the key {text:?}; last error: {error}")
             }
-            None => write!(f, "the message {id:?} holds its key, and its last error is {error}"),
+            None => write!(f, "the message {id:?} holds its key; last error: {error}"),
         }
     }
 }

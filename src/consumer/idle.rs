@@ -31,7 +31,8 @@ pub(super) async fn run(control: &Control) {
             tracing::info!(
                 target: LOG, queue = &*control.queue, after = ?timeout,
                 delayed = left.and_then(|left| left.delayed), in_flight = left.and_then(|left| left.in_flight),
-                "the consumer is idle, and stops; messages that are delayed, or in flight elsewhere, stay with the broker"
+                "the consumer is stopping because it is idle; messages that are delayed or in flight \
+                 elsewhere stay with the broker"
             );
             return;
         }
@@ -62,19 +63,21 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<Qu
             Err(error) if is_denied(&error) => {
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
-                    "the idle consumer may not count the ready messages, so it stops without that check"
+                    "the idle consumer lacks the permission to count the ready messages, so it is stopping \
+                     without checking that the queue is empty"
                 );
                 return None;
             }
             _ if !checks.is_power_of_two() => {}
             Ok(Some(QueueStats { ready, delayed, in_flight })) => tracing::info!(
                 target: LOG, queue, ready, delayed, in_flight,
-                "the consumer is idle, but keeps running, because the queue has ready messages; they may wait for their key, \
-                 or for another consumer"
+                "the consumer is idle but keeps running, because the queue still has ready messages; they \
+                 may be waiting for their key or for another consumer"
             ),
             Err(error) => tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
-                "the consumer is idle, but keeps running, because it could not count the ready messages"
+                "the consumer is idle but keeps running, because it could not check that the queue is empty; \
+                 it will check again"
             ),
         }
         until_healthy_for(control, timeout.max(CHECK_INTERVAL)).await;

@@ -93,7 +93,9 @@ fn hash(key: impl Hash) -> u64 {
 fn log_panic(control: &Control, message: &Message, panic: String) {
     limited_error!(
         control.warnings.key_panics, control.clock.now(), target: module_path!(), queue = &*control.queue,
-        id = message.id(), panic, "the function for keys panicked, so the message does not wait for its turn"
+        id = message.id(), panic,
+        "the key function panicked, so the message is treated as having no key, and may be handled out of \
+         order"
     );
 }
 
@@ -150,8 +152,9 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
         tracing::warn!(
             queue = &*control.queue,
             max_per_key,
-            "the queue allows several messages of a key at once, so `ordered_by_key` keeps no order, and only lowers that limit \
-             to one in each process; convert the queue to a limit of 1, or remove that line"
+            "the keyed queue allows several messages per key at the same time, so they can be handled out of \
+             order; for ordering, run `windlass convert` with `--max-per-key 1`; otherwise, remove \
+             `ordered_by_key` if your code sets it"
         );
     }
 }
@@ -165,8 +168,9 @@ pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
     {
         tracing::warn!(
             queue = source.queue_name(),
-            "another process holds or has held messages of this queue, so later messages of their keys can overtake them; \
-             for an order across processes, use a keyed queue with a limit of 1 (see `docs/keyed_queues.md`)"
+            "another process has also received messages from this queue, so messages with the same key can \
+             be handled out of order; for ordering across processes, use a keyed queue with a limit of 1 \
+             (see `docs/ordering.md`)"
         );
     }
 }
@@ -198,8 +202,8 @@ fn of_message(
         } else if keyless.fetch_add(1, Ordering::Relaxed) + 1 == KEYLESS_WARNING {
             tracing::warn!(
                 queue = &*control.queue, headers = ?Vec::from_iter(message.headers().names()),
-                "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` has no effect; \
-                 `header_key` reads a header of any type"
+                "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` \
+                 has no effect; check the key function, or use `header_key`, which reads headers of any type"
             );
         }
     }

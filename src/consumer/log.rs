@@ -58,7 +58,8 @@ impl ResultLog {
             (Err(error), _) => {
                 limited_warn!(
                     self.failed_settlements, self.clock.now(), target: LOG, queue, id,
-                    settlement = %Escaped(settlement), error = %Escaped(Chain(error)), "a settlement failed"
+                    settlement = %Escaped(settlement), error = %Escaped(Chain(error)),
+                    "a settlement failed, so the message may be redelivered"
                 );
             }
             (Ok(()), Settlement::Ack) => {}
@@ -136,7 +137,8 @@ pub(super) fn summarize<'a>(
 pub(super) fn warn_about_ignored_prefetch(queue: &str) {
     tracing::warn!(
         target: LOG, queue,
-        "the source ignores `set_prefetch`, so a busy key holds up the others, and a prefetched message can lose its \
-         place; in a wrapper, implement `inner_source`, or forward `set_prefetch` and `release_with`"
+        "the source does not implement `set_prefetch`, so one busy key can block the others, and prefetched \
+         messages can be reordered; in a wrapper, implement `inner_source`, or forward `set_prefetch` and \
+         `release_with`"
     );
 }

@@ -24,11 +24,13 @@ fn bare_name<T>() -> &'static str {
 /// Returns the harm and its fix, if a type with this name can hide unfinished work.
 fn find_harm(output: &str) -> Option<&'static str> {
     if output.contains(bare_name::<Forward>()) {
-        Some("its messages are not published; wrap the handler in `Forward::with`")
+        Some(
+            "the messages in the returned `Forward` are never published; wrap the handler in `Forward::with`",
+        )
     } else if output.contains(bare_name::<Result<(), ()>>()) {
-        Some("an error inside of it is ignored; return that error with `?`, or handle it in `on_result`")
+        Some("an `Err` inside the `Ok` is ignored; return that error with `?`, or handle it in `on_result`")
     } else if output.contains(bare_name::<tokio::task::JoinHandle<()>>()) || output.contains("::Future<") {
-        Some("its work is not awaited; add `.await`")
+        Some("the returned future or task is never awaited; add `.await`")
     } else {
         None
     }
@@ -37,7 +39,10 @@ fn find_harm(output: &str) -> Option<&'static str> {
 /// Warns if a type with the name `output` can hide unfinished work.
 pub(crate) fn warn_about_output(queue: &str, output: &str) {
     if let Some(harm) = find_harm(output) {
-        tracing::warn!(target: LOG, queue, output, "each `Ok` of this type is acked, and {}", Escaped(harm));
+        tracing::warn!(
+            target: LOG, queue, output,
+            "every `Ok` result is acked and its value is discarded, so {}", Escaped(harm)
+        );
     }
 }
 

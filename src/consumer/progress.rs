@@ -86,18 +86,18 @@ impl StallReason {
 
     pub(super) fn explanation(self) -> &'static str {
         match self {
-            Self::Paused => "it was paused",
-            Self::NotReady => "its service is not ready",
+            Self::Paused => "`ConsumerHandle::pause` was called",
+            Self::NotReady => "`readiness` reports that the service is not ready",
             Self::CircuitOpen => "a circuit breaker is open",
-            Self::SuspectedOutage => "all calls fail",
-            Self::SuspectMessage => "a message may be killing the process, and is handled alone",
+            Self::SuspectedOutage => "all handler calls are failing (suspected outage)",
+            Self::SuspectMessage => "a possible poison message must run alone",
             Self::WorkersBusy => "all workers are busy",
-            Self::KeysBusy => "messages wait for their keys",
-            Self::RateLimit => "the rate limit allows no further call yet",
-            Self::Requeued => "messages return to the queue again and again",
-            Self::Source => "the source fails or does not answer",
-            Self::Blocked => "the source cannot get messages",
-            Self::SharedLimit => "the store of the shared limit fails or does not answer",
+            Self::KeysBusy => "messages are waiting for keys that a handler call or a retry holds",
+            Self::RateLimit => "the rate limit does not allow another handler call yet",
+            Self::Requeued => "messages are being requeued again and again",
+            Self::Source => "receiving or settling messages is failing or hanging",
+            Self::Blocked => "the source is blocked, so no messages arrive",
+            Self::SharedLimit => "the store of the shared limit is failing or not responding",
         }
     }
 }

@@ -34,7 +34,8 @@ pub(super) async fn run(reporter: Arc<Reporter>) {
         if let Err(error) = &result {
             limited_warn!(
                 control.warnings.failed_releases, control.clock.now(), target: module_path!(), queue = &*control.queue,
-                error = %Escaped(Chain(error)), "could not return prefetched messages"
+                error = %Escaped(Chain(error)),
+                "could not requeue prefetched messages, so they may be redelivered late"
             );
         }
         reporter.report(&released.messages, &vec![result; released.messages.len()], |_, _| ());

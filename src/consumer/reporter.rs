@@ -54,8 +54,11 @@ impl Reporter {
     /// Reports the end of settlements. Then the next messages of their keys can start.
     pub(super) fn settled(&self, messages: &[Box<InFlight>], results: Result<Vec<Result<()>>>) {
         let mut results = results.unwrap_or_else(|panic| vec![Err(panic); messages.len()]);
-        let missing =
-            || Error::new(ErrorKind::Other, "ack").with_message("`ack_batch` returned too few results");
+        let missing = || {
+            Error::new(ErrorKind::Other, "ack").with_message(
+                "the source's `ack_batch` returned too few results; it must return one for each receipt",
+            )
+        };
         results.resize_with(messages.len(), || Err(missing()));
         self.report(messages, &results, Scheduler::leave);
     }

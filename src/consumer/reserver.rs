@@ -51,7 +51,9 @@ async fn pause_after(control: &Control, error: &Error, failures: u32) {
     if failures == 1 {
         limited_warn!(
             control.warnings.shared_limit_errors, control.clock.now(), target: module_path!(), queue = &*control.queue,
-            error = %Escaped(&cause), "the store of the shared limit fails, so no call starts until it is back"
+            error = %Escaped(&cause),
+            "the store of the shared limit is failing, so no handler call can start until it recovers; \
+             retrying"
         );
     }
     let pause = PAUSES.delay(failures, 0);

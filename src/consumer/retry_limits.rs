@@ -22,23 +22,24 @@ pub(crate) fn check_retries(source: &dyn MessageSource, policy: &RetryPolicy) {
     {
         tracing::warn!(
             target: LOG, queue, attempts, max_receive_count,
-            "the redrive policy dead-letters a message before its retries end; raise `maxReceiveCount` well above the \
-             number of attempts, or shorten the retry policy"
+            "the SQS redrive policy will dead-letter a failing message before its retries are used up; raise \
+             `maxReceiveCount` well above the number of attempts, or shorten the retry policy"
         );
     }
     let Some(retry_for) = policy.duration() else { return };
     if let Some(retention) = retention.filter(|limit| reaches(policy, *limit)) {
         tracing::warn!(
             target: LOG, queue, ?retry_for, ?retention,
-            "SQS deletes a message before its retries end, without a dead letter; raise `MessageRetentionPeriod`, or \
-             shorten the retry policy"
+            "SQS will delete a failing message before its retries are used up, without dead-lettering it; \
+             raise `MessageRetentionPeriod`, or shorten the retry policy"
         );
     }
     if !source.capabilities().exact_attempts && attempts > MAX_DELIVERIES {
         tracing::warn!(
             target: LOG, queue, ?retry_for,
-            "this broker cannot tell retries from crashes, so a message is dead-lettered after {MAX_DELIVERIES} \
-             deliveries, before its retries end; retry for at most 20 days"
+            "this broker cannot tell retries from crashes, so a failing message will be dead-lettered after \
+             {MAX_DELIVERIES} deliveries, before its retries are used up; limit `RetryPolicy::for_up_to` to \
+             20 days"
         );
     }
 }
@@ -49,8 +50,9 @@ pub(super) fn check_retries_in_place(source: &dyn MessageSource, policy: &RetryP
     if let Some(default_timeout) = limits(source).consumer_timeout.filter(|limit| reaches(policy, *limit)) {
         tracing::warn!(
             target: LOG, queue = source.queue_name(), ?retry_for, ?default_timeout,
-            "retries in place outlast RabbitMQ's default `consumer_timeout`, after which the broker takes the message \
-             back; raise that timeout, unless you already have, or shorten the retry policy"
+            "retries in place can take longer than RabbitMQ's default `consumer_timeout`, after which the \
+             broker redelivers the message; raise that timeout if you have not already, or shorten the retry \
+             policy"
         );
     }
 }

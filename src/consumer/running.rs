@@ -56,7 +56,7 @@ impl RunningCall {
 
     pub(super) fn describe(&self, now: Instant) -> String {
         let (seconds, message) = (now.saturating_duration_since(self.since).as_secs(), self.message.id());
-        format!("the handler `{}` has run for {seconds} s with the message {message:?}", self.handler)
+        format!("the handler `{}` has been running for {seconds} s on the message {message:?}", self.handler)
     }
 }
 

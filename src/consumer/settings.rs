@@ -148,8 +148,9 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "on this keyed queue, `max_prefetch` also counts the messages that run, so it leaves workers or batches \
-                 unfilled; in all replicas, raise it well above `max_concurrent` times the batch size"
+                "`max_prefetch` is too low to fill all workers or batches, because on this keyed queue it \
+                 also counts running messages; raise it well above `max_concurrent` times the batch size, in \
+                 all replicas"
             );
         }
         check_retries(&*control.source, &control.retry_policy);
@@ -192,16 +193,17 @@ impl Settings {
         } else if let Some(mistake) = self.routes.as_ref().and_then(|routes| routes.mistake()) {
             mistake.to_owned()
         } else if self.timeout.is_some_and(|limit| limit.is_zero()) {
-            "`timeout` is 0, so each call would fail; use at least 1 ms".to_owned()
+            "`timeout` is 0, so every handler call would time out; use at least 1 ms".to_owned()
         } else if self.idle_timeout.is_some_and(|timeout| timeout.is_zero()) {
             "`stop_when_idle` is 0, so the consumer could stop before its first message; use a few seconds"
                 .to_owned()
         } else if self.retries_in_place && self.keys() == 0 {
-            "`retry_in_place` has no keys to keep in order; add `ordered_by`".to_owned()
+            "`retry_in_place` requires a key to order the messages by; add `ordered_by`".to_owned()
         } else if let Some(name) = self.repeated_limit() {
-            format!("two shared limits have the name {name:?}, so they would be one; give each its own name")
+            format!("two shared limits are both named {name:?}; give each a unique name")
         } else if self.keys() > 1 {
-            "a consumer has only one key; use either `ordered_by` or one `max_per_key`".to_owned()
+            "a consumer supports only one key function; use either `ordered_by` or a single `max_per_key`"
+                .to_owned()
         } else if self.per_key.iter().any(|(max, _)| *max == 0) {
             "`max_per_key` is 0, so no message with a key could start; use at least 1".to_owned()
         } else if !(1..=LARGEST_BATCH).contains(&self.batch_size) {

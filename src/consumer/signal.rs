@@ -58,7 +58,8 @@ async fn wait_for_signal() {
 async fn listen<T>(signal: &'static str, received: impl Future<Output = io::Result<T>>) {
     if let Err(error) = received.await {
         tracing::warn!(
-            target: LOG, signal, error = %Escaped(error), "cannot listen for a signal, so it ends the process without a drain"
+            target: LOG, signal, error = %Escaped(error),
+            "cannot listen for a signal, so that signal will end the process without a graceful shutdown"
         );
         std::future::pending().await
     }

@@ -85,8 +85,8 @@ impl Drop for ReportGuard {
         if self.0.read(|state| state.report.is_some()) {
             return;
         }
-        let text = "the consumer has ended without a shutdown, because its runtime has ended or its task has panicked; \
-                    await `stop` before the program ends";
+        let text = "the consumer ended without a graceful shutdown, because its tokio runtime shut down or \
+            its task panicked; await `ConsumerHandle::stop` before the program exits";
         tracing::warn!(target: LOG, queue = &*self.0.queue, "{}", Escaped(text));
         self.0.update(|state, _| {
             let ended = || Error::new(ErrorKind::Closed, "run consumer").with_message(text);
@@ -154,7 +154,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
 fn note_panic(control: &Control, panic: &JoinError) {
     limited_error!(
         control.warnings.worker_panics, control.clock.now(), target: LOG, queue = &*control.queue,
-        panic = %Escaped(panic), "a worker panicked, and is started again"
+        panic = %Escaped(panic), "a worker panicked; restarting it"
     );
     control.update(|state, now| {
         state.watchdog.note_setback(StallReason::Source, panic.to_string(), RESTART_PAUSE, now)
@@ -163,7 +163,8 @@ fn note_panic(control: &Control, panic: &JoinError) {
 
 /// Returns the error for a task that must not end before the shutdown.
 fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
-    let text = ended.map_or_else(|panic| panic.to_string(), |()| "the task has ended".to_owned());
+    let text =
+        ended.map_or_else(|panic| panic.to_string(), |()| "a background task ended unexpectedly".to_owned());
     Error::new(ErrorKind::Other, operation).with_message(text)
 }
 

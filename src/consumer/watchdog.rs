@@ -29,8 +29,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
 /// The detail of a stall by [`Congestion`].
-pub(super) const CONGESTED: &str = "the messages of a failing route must keep their order, and fill the prefetch, so other \
-    routes wait; raise `max_prefetch` and `max_prefetch_bytes`, or give that route its own queue";
+pub(super) const CONGESTED: &str = "the prefetch is full of ordered messages for a failing route, so the \
+    other routes have to wait; raise `max_prefetch` and `max_prefetch_bytes`, or give the failing route its \
+    own queue";
 
 pub(super) struct Watchdog {
     /// The `timeout` of the consumer. A call within it is no stall.
@@ -215,7 +216,7 @@ impl Watchdog {
         let Setbacks { reason, cause, since, .. } =
             self.setbacks.as_ref().filter(|run| is_long(run.since, now))?;
         let error = self.last_error(now).filter(|_| *reason == StallReason::CircuitOpen);
-        Some(stall(*reason, error.or_else(|| Some(format!("the last cause is {cause}"))), *since, now))
+        Some(stall(*reason, error.or_else(|| Some(format!("last cause: {cause}"))), *since, now))
     }
 
     fn stall_by_blockage(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
@@ -286,14 +287,17 @@ impl Watchdog {
 
     fn describe(&self, call: &RunningCall, now: Instant) -> String {
         let advice = match self.timeout {
-            None => "set a `timeout` above the time of your longest job, which ends calls that hang",
-            Some(_) => "its `timeout` cannot end it, so it probably blocks its thread; use `spawn_blocking`",
+            None => "set a `timeout` longer than your slowest job, so that calls that hang are cancelled",
+            Some(_) => {
+                "`timeout` could not cancel the call, so it is probably blocking its thread; use \
+                 `spawn_blocking`"
+            }
         };
         format!("{}; {advice}", call.describe(now))
     }
 
     fn last_error(&self, now: Instant) -> Option<String> {
-        self.failures.last_error(now).map(|error| format!("the last error is {error}"))
+        self.failures.last_error(now).map(|error| format!("last error: {error}"))
     }
 }
 

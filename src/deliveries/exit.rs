@@ -151,10 +151,11 @@ impl Exit {
         let delay = DELAYS.delay(self.returns(message).filter(|_| grows).unwrap_or(1), 0);
         tracing::warn!(
             target: LOG, queue = self.source.queue_name(), id = message.id(), ?delay,
-            "a loop has ended at a message that has returned before, so the message is postponed; \
-             to retry and then dead-letter it, pass the result to `settle`"
+            "a loop over the stream ended without settling a redelivered message, so the message is being \
+             postponed; to retry and eventually dead-letter a failing message, pass its result to `settle`"
         );
-        let cause = Cause::new(Message::DROPPED).with_detail("a loop has ended at this message");
+        let cause = Cause::new(Message::DROPPED)
+            .with_detail("a loop over the stream ended without settling this message");
         Nack::requeue_after(delay, cause)
     }
 
@@ -163,8 +164,9 @@ impl Exit {
         if self.returns(message) != Some(0) {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(),
-                "a loop has ended at a message that cannot be postponed, so it holds up the queue if each run ends there; \
-                 to retry and then dead-letter it, pass the result to `settle`"
+                "a loop over the stream ended without settling a message that cannot be postponed, so it \
+                 will block the queue if this repeats; to retry and eventually dead-letter a failing \
+                 message, pass its result to `settle`"
             );
         }
     }

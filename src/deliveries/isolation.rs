@@ -51,7 +51,7 @@ impl Isolation {
         while let Some(other) = self.neighbours.excluded_by() {
             limited_warn!(
                 self.exclusions, self.now(), target: LOG, queue = self.tracker.source.queue_name(),
-                "the stream holds back: {}", Escaped(explain_suspect_of(&other))
+                "the stream is throttled: {}", Escaped(explain_suspect_of(&other))
             );
             self.release(Vec::new()).await;
             self.neighbours.stand_by(self.tracker.until_loop_holds_none(self.set_aside.len())).await;
@@ -168,7 +168,7 @@ impl Isolation {
             let queue = source.queue_name();
             limited_warn!(
                 self.failed_releases, self.now(), target: LOG, queue, error = %Escaped(Chain(&error)),
-                "could not return prefetched messages"
+                "could not requeue prefetched messages, so they may be redelivered late"
             );
         }
     }

@@ -100,8 +100,8 @@ impl Tracker {
         if returns == 2 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = cause.code(),
-                "a message returns to the queue again, so it waits longer each time; \
-                 to retry and then dead-letter it, pass the result to `settle`"
+                "a message was requeued again, so it will be postponed for longer each time; to retry and \
+                 eventually dead-letter a failing message, pass its result to `settle`"
             );
         }
         if returns == 1 { nack } else { Nack::requeue_after(DELAYS.delay(returns - 1, 0), cause.clone()) }
@@ -117,8 +117,8 @@ impl Tracker {
         if beyond == 1 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = nack.cause().code(),
-                "a message has returned {FREE_RETRIES} times without a delay; \
-                 to retry and then dead-letter it, pass the result to `settle`"
+                "a message has been redelivered {FREE_RETRIES} times without a delay; to retry and \
+                 eventually dead-letter a failing message, pass its result to `settle`"
             );
         }
         match nack {

@@ -89,8 +89,8 @@ impl<D: Driver> Drop for Closing<D> {
         if self.messages > 0 && !self.shared.closed.initialized() {
             tracing::warn!(
                 target: LOG, queue = self.shared.driver.queue_name(), messages = self.messages,
-                "the runtime has ended before a source was closed, so its messages can return late; \
-                 await `close` on the source or on its broker"
+                "the tokio runtime shut down before the source was closed, so its messages may be \
+                 redelivered late; await `close` on the source or its broker before the program exits"
             );
         }
     }

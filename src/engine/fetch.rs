@@ -119,8 +119,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(), bytes,
-                "large messages exceed `max_prefetch_bytes`, because this broker limits only their number; lower \
-                 `max_prefetch` to bound the memory"
+                "prefetched messages exceed `max_prefetch_bytes`, because this broker can limit only their \
+                 number, not their size; lower `max_prefetch` to limit memory use"
             );
         }
     }
@@ -198,7 +198,10 @@ impl<D: Driver> Shared<D> {
         let Err(panic) = catch_async("wait", async { self.driver.wait().await }).await else { return };
         if !self.with(|state| replace(&mut state.recovery.has_polled_instead, true)) {
             let queue = self.driver.queue_name();
-            tracing::error!(target: LOG, queue, error = %Escaped(panic), "cannot wait for messages; polling instead");
+            tracing::error!(
+                target: LOG, queue, error = %Escaped(panic),
+                "the driver panicked while waiting for messages; polling instead"
+            );
         }
         self.clock.sleep(FALLBACK_POLL).await;
     }
@@ -234,8 +237,9 @@ impl<D: Driver> Shared<D> {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(
                         target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                        "messages that have lost many connections move to the end of the queue, so that the next process \
-                         does not take them for poison messages; check the network"
+                        "messages that were in flight during many lost connections are being moved to the \
+                         end of the queue, so that they are not mistaken for poison messages; check the \
+                         network"
                     );
                 }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });

@@ -38,8 +38,9 @@ impl<D: Driver> Shared<D> {
         if self.wrapper.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                "a wrapper has dropped a delivery, so the message is requeued; its `receive` must nack a message that it \
-                 cannot pass on, and keep one for the next call if it is cancelled"
+                "a source wrapper dropped a delivery, so the message is being requeued; the wrapper's \
+                 `receive` must nack any message that it does not return, and must be cancel safe (see \
+                 `docs/writing_a_source.md`)"
             );
         }
         let nack = match self.wrapper.count_drop(&message) {

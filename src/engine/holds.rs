@@ -42,7 +42,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
-                "retries wait in this process, because the broker refuses them; a restart resets their attempts"
+                "the broker refused a retry, so retries are waiting in this process instead, and a restart \
+                 will reset their attempt counts (see `docs/existing_queues.md`)"
             );
         }
         self.driver.set_in_use(&claim.token, false);
@@ -59,7 +60,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue,
-                "nothing is fetched while the retries in this process fill `max_prefetch_bytes`; allow the retries"
+                "retries that the broker refused have filled `max_prefetch_bytes`, so no new messages are \
+                 being fetched; fix the cause of the refusal, such as a missing permission"
             );
         }
     }

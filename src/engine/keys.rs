@@ -59,8 +59,8 @@ impl<D: Driver> Shared<D> {
         if replace(&mut state.keys.was_keyed, is_keyed) && !is_keyed {
             tracing::warn!(
                 target: LOG, queue,
-                "the queue is no longer keyed, so its keys have no order and no limit; if that is not intended, run \
-                 `windlass convert`"
+                "the queue is no longer keyed, so its messages are no longer ordered or limited per key; if \
+                 that is not intended, convert it back with `windlass convert`"
             );
         }
         let is_first = !replace(&mut state.keys.has_fetched, true);
@@ -68,8 +68,8 @@ impl<D: Driver> Shared<D> {
         if is_first && self.keys.are_expected.load(Relaxed) && !is_keyed && !has_own_order {
             tracing::warn!(
                 target: LOG, queue,
-                "the broker does not hold back the later messages of a key, so workers and retries can reorder them; use a \
-                 consumer with `ordered_by_key`"
+                "this broker does not enforce the ordering of a keyed queue, so concurrent workers and \
+                 retries can reorder messages with the same key; use a consumer with `ordered_by_key`"
             );
         }
         let is_ordered_by_key = self.keys.is_ordered_by_key.load(Relaxed);
@@ -85,8 +85,9 @@ impl<D: Driver> Shared<D> {
         if self.keys.lacks_retry_policy.swap(false, Relaxed) {
             tracing::warn!(
                 target: LOG, queue,
-                "the consumer of this ordered queue has the default retries, so an outage of 7 s dead-letters a message, and \
-                 the later ones of its key run without it; set a `retry_policy` (see `docs/keyed_queues.md`)"
+                "this ordered queue is consumed with the default retries, so an outage of only 7 s \
+                 dead-letters a message, and later messages with its key run without it; set a longer \
+                 `retry_policy` (see `docs/ordering.md`)"
             );
         }
         // A tool only passes the messages on, and `ordered_by` has its own keys.

@@ -83,7 +83,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
-                "no consumer reports that this source is blocked; if a wrapper is around it, implement `MessageSource::inner_source`"
+                "the source is blocked, but its consumer cannot report the stall; if you wrap the source, \
+                 implement `MessageSource::inner_source` in the wrapper"
             );
         }
     }

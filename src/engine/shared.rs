@@ -154,7 +154,11 @@ impl<D: Driver> Shared<D> {
     /// Lets each `receive` fail for good. A task has died in the middle of its work, so no other one can continue it.
     pub(super) fn give_up(&self, panic: Error) {
         let queue = self.driver.queue_name();
-        tracing::error!(target: LOG, queue, error = %Escaped(&panic), "a task of the source has died; open a new source");
+        tracing::error!(
+            target: LOG, queue, error = %Escaped(&panic),
+            "a background task of the source panicked, so the source can no longer receive messages; open a \
+             new source, or restart the process"
+        );
         self.with(|state| state.fatal = Some(panic.with_context("queue", queue).with_transient(false)));
         self.arrived.notify_waiters();
     }
@@ -182,10 +186,12 @@ impl<D: Driver> Shared<D> {
         let now = self.clock.now();
         if state.recovery.takes_warning(call, now) {
             let text = match call {
-                Call::Fetch => "cannot receive messages; trying again",
-                Call::Settle => "cannot settle a message; it may be delivered again",
-                Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
-                Call::Look => "the source cannot work; checking again",
+                Call::Fetch => "cannot receive messages; retrying",
+                Call::Settle => "cannot settle a message; it may be redelivered",
+                Call::DeadLetter => "cannot dead-letter a message; retrying in 30 s",
+                Call::Look => {
+                    "a check of the queue failed, so the source may be unable to receive messages; retrying"
+                }
             };
             tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
         }

@@ -59,7 +59,10 @@ impl<D: Driver> Shared<D> {
         // A longer lease does not bring back a delivery whose lease has ended.
         state.buffer.forget_lost(self.ownership());
         self.lease.set(length);
-        tracing::info!(target: LOG, queue = self.driver.queue_name(), lease = ?length, "the length of the lease has changed");
+        tracing::info!(
+            target: LOG, queue = self.driver.queue_name(), lease = ?length,
+            "the lease duration has changed"
+        );
         if state.next_review.is_some() {
             let now = self.clock.now();
             state.next_review = Some(now);

@@ -323,17 +323,17 @@ impl From<anyhow::Error> for HandlerError {
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Terminal(_) => f.write_str("failed for good"),
+            Self::Terminal(_) => f.write_str("failed permanently"),
             Self::Failed(_) => f.write_str("failed"),
             Self::Validation { direction: Direction::Input, .. } => f.write_str("invalid payload"),
             Self::Validation { direction: Direction::Output, .. } => f.write_str("invalid output"),
-            Self::Timeout { after } => write!(f, "took longer than {after:?}"),
+            Self::Timeout { after } => write!(f, "timed out after {after:?}"),
             Self::Panicked { message } => write!(f, "panicked: {message}"),
             Self::RetryExhausted { attempts, .. } => write!(f, "failed {attempts} times"),
             Self::CircuitOpen { retry_after } => {
                 write!(f, "not called, the circuit breaker is open for another {retry_after:?}")
             }
-            Self::BackpressureReject => f.write_str("not called, too many calls wait"),
+            Self::BackpressureReject => f.write_str("not called, too many calls are already waiting"),
             Self::Dropped => f.write_str("not called, a newer call took its place"),
             Self::NotRunning => f.write_str("not finished, the consumer or its broker was closed"),
             Self::Later { delay, .. } => write!(f, "try again in {delay:?}"),

@@ -176,7 +176,8 @@ impl<H> Forwarding<H> {
 fn warn_of_inbox(queue: &str) {
     tracing::warn!(
         target: "windlass::consumer::worker", queue,
-        "a handler with an inbox returns `Forward`, so a crash after its commit loses these messages; store them in an `Outbox`"
+        "a handler that uses an inbox returned `Forward`, so a crash after its transaction commits would \
+         lose the forwarded messages; store them in an `Outbox` instead"
     );
 }
 

@@ -77,7 +77,8 @@ impl Routes {
         // It would match nothing, and `ignore_unknown` would delete the messages that it was meant for.
         if kind.split('.').any(|word| matches!(word, "*" | "#" | ">")) {
             self.mistake = Some(format!(
-                "the kind {kind:?} is a pattern, but routes match exactly; give these messages one kind with `Router::by`"
+                "the kind {kind:?} contains a wildcard, but routes match only exact kinds; use `Router::by` \
+                 to map these messages to one kind"
             ));
         }
         self.kinds.push(kind);

@@ -87,7 +87,9 @@ fn classify(error: BoxError, started: Instant, now: Instant, errors: &WarningLim
         if link.is::<Closed>() || link.is::<ServiceError>() {
             // The buffer returns this error to every later call, so no message is to blame.
             limited_error!(
-                errors, now, target: module_path!(), error = %Escaped(Chain(&*error)), "the tower buffer has ended"
+                errors, now, target: module_path!(), error = %Escaped(Chain(&*error)),
+                "the tower `Buffer` has closed, so its service can no longer be called; rebuild the service, \
+                 or restart the process"
             );
             return HandlerError::NotRunning;
         }

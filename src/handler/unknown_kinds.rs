@@ -85,7 +85,10 @@ impl UnknownKinds {
     pub(crate) fn ignore(&self, kind: &str, Sighting { queue, now, .. }: Sighting<'_>) {
         let kind = shorten(kind);
         if self.note(kind, now).1 {
-            tracing::info!(target: LOG, queue, kind, "a kind has no route, so its messages are ignored");
+            tracing::info!(
+                target: LOG, queue, kind,
+                "no route for this message kind, so its messages are acked and ignored"
+            );
         }
     }
 
@@ -96,7 +99,8 @@ impl UnknownKinds {
         if is_new {
             tracing::warn!(
                 target: LOG, queue = sighting.queue, kind,
-                "a kind has no route, so its messages wait 10 minutes for a newer process, and are then dead-lettered; {}",
+                "no route for this message kind, so its messages are postponed for up to 10 minutes, in case \
+                 a newer version of the service handles them, and then dead-lettered; {}",
                 self.fix
             );
         }

@@ -29,7 +29,7 @@ pub(super) fn kind(message: &Message) -> Result<Cow<'_, str>, BoxError> {
         return Ok(kind);
     }
     let no_event = |why: &dyn std::fmt::Display| {
-        format!("the message is no CloudEvent: it has no header `ce_type`, and {why}")
+        format!("the message is not a CloudEvent: it has no header `ce_type`, and {why}")
     };
     let json = json_of(message).map_err(|error| no_event(&error))?;
     match fields(&json, ["specversion", "type"])

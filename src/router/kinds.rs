@@ -15,7 +15,8 @@ use crate::message::{HeaderValue, Message};
 /// The start of the subjects that windlass chooses on NATS.
 const OWN_SUBJECTS: &str = "windlass.";
 
-const NO_KIND: &str = "the message has no kind; publish it `with_kind`, or choose its place with `Router::by_header` or `by_field`";
+const NO_KIND: &str = "the message has no kind; set one with `with_kind` when publishing, or tell the router \
+    where to find it with `Router::by_header` or `Router::by_field`";
 
 /// The largest number of kinds in a list. A longer one is data.
 const MAX_LISTED: usize = 1_000;
@@ -113,7 +114,11 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
     {
         return Reading::Kind(Cow::Borrowed(topic));
     }
-    Reading::Missing("the message has no routing key; let it arrive through an exchange, also after a delay, or publish it `with_kind`".into())
+    Reading::Missing(
+        "the message has no routing key; publish it through an exchange, even if it is delayed, \
+         or set its kind with `with_kind`"
+            .into(),
+    )
 }
 
 #[inline]
@@ -122,7 +127,9 @@ pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Reading<'a> {
     let in_other_case =
         || header(message, message.headers().names().find(|other| other.eq_ignore_ascii_case(name))?);
     header(message, name).or_else(in_other_case).unwrap_or_else(|| {
-        Reading::Missing(format!("the message has no header `{name}` with its kind").into())
+        Reading::Missing(
+            format!("the message has no header `{name}`, from which the router reads its kind").into(),
+        )
     })
 }
 
@@ -134,12 +141,12 @@ pub(super) fn of_function(message: &Message, function: impl FnOnce() -> Option<S
         Some(_) => match caught(function) {
             Ok(found) => found,
             Err(panic) => {
-                return Reading::Unreadable(format!("the function of `Router::by`: {panic}").into());
+                return Reading::Unreadable(format!("the function passed to `Router::by` {panic}").into());
             }
         },
     };
     let Some(kind) = found else {
-        return Reading::Missing("the function of `Router::by` has found no kind".into());
+        return Reading::Missing("the function passed to `Router::by` returned no kind".into());
     };
     let own_stream = message.route().and_then(|route| route.key.strip_prefix(OWN_SUBJECTS));
     let is_from_subject =
@@ -157,13 +164,16 @@ pub(super) fn of_field(message: &Message, path: &str) -> Reading<'static> {
 
 fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxError> {
     if message.is_tombstone() {
-        return Err(
-            format!("the record is a tombstone, which has no field `{path}`; add a `fallback`").into()
-        );
+        return Err(format!(
+            "the record is a tombstone, so it has no field `{path}`; add a `fallback` to handle tombstones"
+        )
+        .into());
     }
     let json = json_of(message)?;
     let Some(value) = find(&json, path)? else {
-        return Ok(Reading::Missing(format!("the body has no field `{path}` with its kind").into()));
+        return Ok(Reading::Missing(
+            format!("the body has no field `{path}`, from which the router reads the message's kind").into(),
+        ));
     };
     Ok(of_json(value, path)?)
 }
@@ -176,7 +186,10 @@ fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>
     let whole = value.get().to_owned();
     let mut kinds = listed_kinds(value)?;
     if kinds.is_empty() {
-        let reason = format!("`{place}` is no text and no list of texts; name a field inside it");
+        let reason = format!(
+            "`{place}` is not a string or a list of strings, so it cannot be used as the \
+             kind; route by a field inside it"
+        );
         return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
     }
     kinds.push(whole);

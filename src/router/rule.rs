@@ -87,8 +87,9 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "the kind that the router has found has no route, so the message takes that of its header `windlass-kind`; \
-                 to treat it as unknown, call `Router::strict_kinds`, and to route by that header, use `Router::new`"
+                "no route for the kind that the router found, so the message is routed by its \
+                 `windlass-kind` header instead; use `Router::strict_kinds` to treat it as unknown, or \
+                 `Router::new` to always route by that header"
             );
         }
         Choice::Route(route)

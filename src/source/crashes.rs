@@ -80,7 +80,7 @@ pub(crate) fn dead_letter(
     limits_deliveries: bool,
 ) -> Option<Nack> {
     if Suspicion::of(message, losses, broker).is_some() && is_named_by_operator(message) {
-        let detail = format!("an operator has named it in `{POISON_IDS}`");
+        let detail = format!("its id is listed in `{POISON_IDS}`");
         return Some(Nack::dead_letter(Cause::new("poison_message").with_detail(detail)));
     }
     let detail = too_many_deliveries(message, losses, broker).filter(|_| limits_deliveries)?;
@@ -92,7 +92,7 @@ fn too_many_deliveries(message: &Message, losses: Losses, broker: Capabilities) 
     let unsettled = message.unsettled_deliveries();
     let has_survived_some = losses.total > 0 || message.crashes() < unsettled;
     if losses.of_handler(message, broker) >= MAX_UNSETTLED {
-        Some(format!("the broker took back {} deliveries before their handler ended", losses.total))
+        Some(format!("the broker took back {} deliveries before the handler finished", losses.total))
     } else if unsettled >= MAX_UNSETTLED && !has_survived_some {
         Some(format!("{unsettled} deliveries ended with a crash or a lost connection"))
     } else if message.attempt() > MAX_DELIVERIES && !broker.exact_attempts {
@@ -130,19 +130,21 @@ pub(crate) fn announce(
     match suspicion {
         Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
-            "a message may be killing the process, and is delivered alone; to dead-letter it before crash \
-             {MAX_UNSETTLED}, set the environment variable `{POISON_IDS}` to its id"
+            "a possible poison message is about to run alone; it will be dead-lettered after {MAX_UNSETTLED} \
+             crashes, or sooner if you set the environment variable `{POISON_IDS}` to its id"
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
-            "a message may be killing the process, or has only waited through many restarts, and is delivered alone; if the \
-             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
+            "a possible poison message is about to run alone; it may only have been in flight during many \
+             restarts, but if the process crashes now, set the environment variable `{POISON_IDS}` to its id \
+             to dead-letter it"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
-                "a message may be killing the process, and is delivered alone; this queue cannot count crashes, so if the \
-                 process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
+                "a possible poison message is about to run alone; it was redelivered, and this queue cannot \
+                 count crashes; if the process crashes now, set the environment variable `{POISON_IDS}` to \
+                 its id to dead-letter it"
             );
             // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
             if broker.exact_attempts {

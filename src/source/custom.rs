@@ -111,8 +111,9 @@ impl Custom {
         } else if self.attempts().note_delivery(&message, &receipt, self.clock.now()) {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(), id = message.id(), attempt = message.attempt(),
-                "retries do not raise the attempt, so a failing message is never dead-lettered; \
-                 let the source count each `Nack::Retry`, and set `Message::with_attempt` in `receive`"
+                "the source does not increase the attempt number on a retry, so a failing message is never \
+                 dead-lettered; count each `Nack::Retry` in the source, and set `Message::with_attempt` in \
+                 `receive`"
             );
         }
         Ok(Delivery { message: message.seeded_by(&*self.clock), receipt })
@@ -129,9 +130,10 @@ impl Custom {
         if is_default && self.wraps_engine.load(Relaxed) {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "the source wraps another one, but does not forward `{}`, so leases may end during a call, and a \
-                 shutdown may leave messages in flight; implement `MessageSource::inner_source` or, around several \
-                 sources, forward `capabilities`, `extend`, `release`, `close` and `clock`", Escaped(method)
+                "a source wrapper does not forward `{}`, so leases may expire during a handler call, and a \
+                 shutdown may leave messages in flight; implement `MessageSource::inner_source`, or, if it \
+                 wraps several sources, forward `capabilities`, `extend`, `release`, `close` and `clock`",
+                Escaped(method)
             ));
         }
     }
@@ -153,8 +155,9 @@ impl Custom {
 
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
-        "the source has returned a receipt that its `inner_source` has not issued; a source with several inner ones, or with \
-         receipts of its own, must implement `capabilities`, `extend`, `release`, `close` and `clock` instead of `inner_source`",
+        "the source returned a receipt that its `inner_source` did not issue; if it wraps several sources or \
+         issues its own receipts, implement `capabilities`, `extend`, `release`, `close` and `clock` instead \
+         of `inner_source`",
     )
 }
 
@@ -221,8 +224,9 @@ impl MessageSource for Custom {
         if is_default && self.capabilities().partitioned {
             self.partition_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "the source ignores `set_in_use`, so waiting messages delay a rebalance, and can be handled here although \
-                 their partition is moving; in a wrapper, implement `inner_source`, or forward `set_in_use`"
+                "the source does not implement `set_in_use`, so waiting messages delay a rebalance, and may \
+                 be handled here while their partition moves to another consumer; in a wrapper, implement \
+                 `inner_source`, or forward `set_in_use`"
             ));
         }
         may_use

@@ -46,11 +46,11 @@ impl Loss {
     pub(crate) fn explanation(self) -> &'static str {
         match self {
             Self::Connection => {
-                "the handler has outlasted a limit of the broker, such as `consumer_timeout` of RabbitMQ, or the \
-                 connection was lost"
+                "the connection was lost, or the call exceeded a broker timeout such as RabbitMQ's \
+                 `consumer_timeout`"
             }
-            Self::Lease => "its lease has ended",
-            Self::Partition => "its partition has moved to another consumer",
+            Self::Lease => "the lease expired",
+            Self::Partition => "the partition moved to another consumer",
         }
     }
 }
@@ -227,7 +227,7 @@ impl Keeper {
         // Each source can refuse a delivery that it knows to be lost, which `extend` would ask the broker about.
         let Some(entry) = self.get(id) else { return true };
         catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
-            self.warn(&panic, "could not report the wait of a message to its source");
+            self.warn(&panic, "the source panicked in `set_in_use`; continuing without that call");
             true
         })
     }
@@ -287,7 +287,7 @@ impl Keeper {
     fn follow_lease(&mut self) {
         let Some(before) = self.capabilities.lease else { return };
         let length = catch("renew leases", || self.source.capabilities().lease).unwrap_or_else(|panic| {
-            self.warn(&panic, "could not read the length of the lease");
+            self.warn(&panic, "the source panicked in `capabilities`; keeping the previous lease duration");
             None
         });
         self.capabilities.lease = length.or(Some(before));
@@ -342,7 +342,8 @@ impl Keeper {
     /// Plans the next renewal, which comes soon after an error. Returns true if the lease is lost.
     fn end_renewal(&mut self, id: DeliveryId, began: Instant, result: Result<()>) -> bool {
         let (Some(_), Some(length)) = (self.get(id), self.capabilities.lease) else { return false };
-        let due = match result.inspect_err(|error| self.warn(error, "could not renew a lease")) {
+        let warning = "could not renew a lease, so the message may be redelivered";
+        let due = match result.inspect_err(|error| self.warn(error, warning)) {
             Ok(()) => Some(after(began, length / 3)),
             Err(error) if error.kind() == ErrorKind::Stale => None,
             // A source without `extend` would only fill the log.

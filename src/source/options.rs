@@ -171,8 +171,13 @@ impl SourceOptions {
             return Ok(());
         }
         let text = match is_dead_letter_queue(queue) {
-            true => "a dead-letter queue keeps its own dead letters; remove the option `dead_letter_queue`",
-            false => "dead letters would return to their handler; set `dead_letter_queue` to another queue",
+            true => {
+                "a dead-letter queue cannot have a dead-letter queue of its own; remove the option \
+                 `dead_letter_queue`"
+            }
+            false => {
+                "the queue cannot be its own dead-letter queue; set `dead_letter_queue` to another queue"
+            }
         };
         Err(Error::new(ErrorKind::Invalid, "open").with_message(text).with_context("queue", queue))
     }

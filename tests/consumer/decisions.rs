@@ -53,7 +53,7 @@ async fn a_policy_without_retries_gets_one_call_for_each_message_and_a_warning()
     assert_eq!(bench.journal.calls().len(), 20, "the throttle stays");
     bench.clock.advance(secs(12)).await;
     assert_eq!((bench.journal.calls().len(), bench.queue.dead_letters().len()), (40, 40));
-    assert_eq!(logs.count("are being dead-lettered; set a `circuit_breaker`"), 1, "{}", logs.text());
+    assert_eq!(logs.count("are still being dead-lettered; set a `circuit_breaker`"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

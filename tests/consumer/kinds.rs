@@ -56,7 +56,7 @@ async fn a_published_kind_that_alone_has_a_route_runs_with_one_warning_unless_ki
     let messages = [other.clone(), other, plain];
 
     assert_eq!(routed(Router::by_header("event").strict_kinds(), messages.clone()).await.0, ["7"]);
-    assert_eq!((logs.count("a kind has no route"), logs.count("strict_kinds")), (1, 0));
+    assert_eq!((logs.count("no route for this message kind"), logs.count("strict_kinds")), (1, 0));
     assert_eq!(routed(Router::by_header("event"), messages).await.0, ["7"; 3]);
     assert_eq!(logs.count("`Router::strict_kinds`"), 1, "{}", logs.text());
 }
@@ -163,7 +163,7 @@ async fn a_consumer_of_a_typed_queue_treats_another_kind_as_unknown() {
     let _consumer =
         QueueConsumer::open(&shop.memory.broker(), &CANCELLED, cancel).await.unwrap().start().unwrap();
     assert_eq!(shop.after(599).await, ["number 2, attempt 1", "number 3, attempt 1"]);
-    assert_eq!((shop.dead().len(), logs.count("use one `Router`")), (0, 1));
+    assert_eq!((shop.dead().len(), logs.count("use a `Router`")), (0, 1));
     shop.after(61).await;
     assert_eq!(shop.dead(), [r#"-: unknown_kind: no route for the kind "order.created""#]);
 }

@@ -13,7 +13,7 @@ async fn env_logger_shows_a_dead_letter_and_no_line_for_a_healthy_message() {
     for expected in [
         "INFO the consumer has started",
         "WARN a message was dead-lettered",
-        "INFO the consumer is idle",
+        "INFO the consumer is stopping because it is idle",
         r#"INFO the consumer has stopped queue="orders" total_acked=1 total_dead_lettered=1"#,
     ] {
         let line = child.receive().await.unwrap();

@@ -115,7 +115,9 @@ async fn handlers_that_hang_are_named_within_a_minute() {
     async fn ship(_: Bytes, _: Context) -> Result<(), HandlerError> {
         std::future::pending().await
     }
-    for (workers, time, text) in [(4, 60, "all workers are busy"), (5, 660, "if it hangs, set a `timeout`")] {
+    for (workers, time, text) in
+        [(4, 60, "all workers are busy"), (5, 660, "if it is stuck, set a `timeout`")]
+    {
         let (bench, logs) = (bench(4), Logs::default());
         let _guard = log_to(logs.clone());
         let _consumer = bench.consumer(ship).max_concurrent(workers).start().unwrap();
@@ -135,7 +137,7 @@ async fn warnings_behind_on_result<O: Send + 'static>(output: fn() -> O) -> usiz
         other => default_on_result(other),
     });
     let lines = lines(&bench, || consumer.start()).await;
-    lines.iter().filter(|line| line.starts_with("WARN") && line.contains("each `Ok` of this type")).count()
+    lines.iter().filter(|line| line.starts_with("WARN") && line.contains("every `Ok`")).count()
 }
 
 #[tokio::test]

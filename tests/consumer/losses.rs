@@ -27,7 +27,7 @@ async fn a_lost_connection_cancels_the_handler_and_the_log_says_why() {
     bench.queue.cut_connections();
     bench.clock.advance(secs(1)).await;
     assert_eq!(bench.queue.acked(), 1, "{}", bench.journal);
-    assert_eq!(logs.count("`consumer_timeout` of RabbitMQ"), 1, "{}", logs.text());
+    assert_eq!(logs.count("RabbitMQ's `consumer_timeout`"), 1, "{}", logs.text());
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
     let _consumer = bench.consumer(slow_job).max_concurrent(4).start().unwrap();
     bench.clock.advance(secs(120)).await;
     assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (4, 0));
-    assert_eq!(logs.count("move to the end of the queue"), 1);
+    assert_eq!(logs.count("moved to the end of the queue"), 1);
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::bench::secs;
 use crate::workload::{HOUR, MINUTE, Workload, down, endless, stall};
 
 const STORED: [&str; 3] = ["postgres", "sqlite", "redis"];
-const NO_POLICY: &str = "set a `retry_policy`";
+const NO_POLICY: &str = "set a longer `retry_policy`";
 const NO_KEYS: &str = "`Forward::send_with_key`";
 
 /// Returns a workload whose queue is keyed, and the broker that has made it so.
@@ -346,13 +346,13 @@ async fn on_rabbitmq_the_log_names_the_suspects_that_start_after_a_blocked_key_h
     let _replica = start_replica(&broker).await;
     work.clock.advance(secs(11)).await;
     let log = work.logs.text();
-    let (before, after) = log.split_once("any of them can cause a later crash").expect(&log);
+    let (before, after) = log.split_once("any of them could be the cause of a later crash").expect(&log);
     assert!(before.contains(r#"id="blocked""#) && !after.contains(r#"id="blocked""#), "{log}");
     assert!(
         log.lines().any(|line| line.contains("starts beside others") && line.contains(r#"id="poison""#)),
         "{log}"
     );
-    assert_eq!(work.warnings_with("may be killing").len(), 1, "{log}");
+    assert_eq!(work.warnings_with("possible poison message").len(), 1, "{log}");
 }
 
 #[tokio::test]

@@ -343,17 +343,13 @@ async fn the_log_and_a_metric_say_when_and_why_a_consumer_holds_back() {
     service.publish(20, "bad");
     let consumer = service.consumer(1).start().unwrap();
     service.after(10).await;
-    expect("suspected_outage", 1, "WARN message=the consumer holds back: 20 messages failed in a row");
+    expect("suspected_outage", 1, "WARN message=the consumer is throttled: 20 messages failed in a row");
     service.publish(1, "healthy");
     service.after(0).await;
-    expect(
-        "suspected_outage",
-        0,
-        r#"no longer holds back queue="work" reason="suspected_outage" lasted=10s"#,
-    );
+    expect("suspected_outage", 0, r#"no longer throttled queue="work" reason="suspected_outage" lasted=10s"#);
     consumer.pause().await;
     service.after(0).await;
-    expect("paused", 1, "INFO message=the consumer holds back: it was paused");
+    expect("paused", 1, "INFO message=the consumer is paused: `ConsumerHandle::pause` was called");
     consumer.stop().await;
     expect("paused", 0, "the consumer has stopped");
 }

@@ -193,5 +193,5 @@ fn a_consumer_whose_runtime_has_ended_has_a_report() {
     let bench = bench(0);
     let consumer = runtime().block_on(async { start(Panicking(bench.queue.source(), "none")) });
     let report = runtime().block_on(drive(&bench.clock, async move { consumer.stop().await }));
-    assert!(report.error.unwrap().to_string().contains("its runtime has ended"));
+    assert!(report.error.unwrap().to_string().contains("its tokio runtime shut down"));
 }

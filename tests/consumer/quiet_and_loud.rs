@@ -224,7 +224,7 @@ mod a_broken_service_names_its_error_in_a_bounded_log {
     #[tokio::test]
     async fn if_calls_hang_until_their_timeout() {
         let start = |workload: &Workload| start(workload.slow_consumer(HOUR, |_| Ok(())).timeout(secs(30)));
-        Service::new("rabbitmq", secs(10), start).assert_loud("took longer than 30s").await;
+        Service::new("rabbitmq", secs(10), start).assert_loud("timed out after 30s").await;
     }
 
     #[tokio::test]

@@ -120,7 +120,7 @@ async fn an_outage_of_one_route_dead_letters_few_messages_and_does_not_delay_the
         let dead = service.queue.dead_letters().len();
         assert!(dead <= 30, "{kind:?}: {dead}");
         assert_eq!((service.take("mail").0, consumer.status()), (count - dead, Status::Running), "{kind:?}");
-        for line in ["a route holds back", "a route no longer holds back"] {
+        for line in ["a route is throttled", "a route is no longer throttled"] {
             let lines = logs.text();
             assert!(logs.count(line) == 1 && lines.contains(r#"kind="mail""#), "{lines}");
         }

@@ -171,11 +171,11 @@ async fn the_payload_of_a_cloud_event_is_its_data_in_each_mode() {
 #[tokio::test]
 async fn a_message_without_a_kind_is_dead_lettered_at_once_even_if_unknown_kinds_are_ignored() {
     for (router, expected) in [
-        (Router::new(), "publish it `with_kind`"),
+        (Router::new(), "set one with `with_kind`"),
         (Router::by_routing_key(), "no routing key"),
         (Router::by_header("event"), "no header `event`"),
         (Router::by_field("type"), "no field `type`"),
-        (Router::by(|_| None::<String>), "has found no kind"),
+        (Router::by(|_| None::<String>), "returned no kind"),
     ] {
         let (calls, dead) = routed(router.ignore_unknown(), [Message::new("{}")]).await;
         assert!(
@@ -203,7 +203,7 @@ async fn an_unknown_kind_waits_ten_minutes_from_its_first_message_and_is_no_outa
     shop.publish("refund", "1");
     shop.after(0).await;
     assert_eq!(shop.dead().len(), 101);
-    assert_eq!(logs.count("a kind has no route"), 2, "{}", logs.text());
+    assert_eq!(logs.count("no route for this message kind"), 2, "{}", logs.text());
 
     // A stray message must not take the protection from a later deploy.
     shop.after(3_600).await;
@@ -323,7 +323,7 @@ async fn a_consumer_refuses_a_router_without_routes_or_with_a_wrong_one() {
     let empty = Router::new().with_state(Calls::default()).ignore_unknown();
     let pattern = shop.routes(Router::new()).route("order.*", number).ignore_unknown();
     for (router, expected) in
-        [(pattern, "is a pattern"), (twice, r#"two routes for the kind "any""#), (empty, "no routes")]
+        [(pattern, "contains a wildcard"), (twice, r#"two routes for the kind "any""#), (empty, "no routes")]
     {
         let error = QueueConsumer::new(shop.queue.source(), router).start().unwrap_err();
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(expected), "{error}");

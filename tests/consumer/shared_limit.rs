@@ -109,5 +109,5 @@ async fn two_limits_with_one_name_are_refused() {
     let consumer = QueueConsumer::new(memory.queue("calls").source(), succeed).shared_limit(fast);
     let error = consumer.shared_limit(slow).start().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("give each its own name"), "{error}");
+    assert!(error.to_string().contains("give each a unique name"), "{error}");
 }

@@ -92,7 +92,7 @@ async fn a_pause_and_a_service_that_is_not_ready_show_at_once() {
     let Progress::Stalled(stall) = consumer.progress() else { panic!("{:?}", consumer.progress()) };
     assert_eq!(
         (stall.reason, &*stall.to_string()),
-        (StallReason::Paused, "no progress for 90 s: it was paused")
+        (StallReason::Paused, "no progress for 90 s: `ConsumerHandle::pause` was called")
     );
     ready.send_replace(true);
     consumer.resume();

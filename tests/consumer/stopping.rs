@@ -63,5 +63,5 @@ async fn a_handler_that_outlasts_the_drain_is_named() {
         bench.consumer(|_: Bytes, _: Context| pending::<Result<(), HandlerError>>()).start().unwrap();
     bench.clock.until_idle().await;
     bench.stop(consumer).await;
-    assert_eq!(logs.count("outlasted `drain_timeout`"), 1, "{}", logs.text());
+    assert_eq!(logs.count("still running after `drain_timeout`"), 1, "{}", logs.text());
 }

@@ -90,8 +90,8 @@ async fn calls_that_all_fail_are_a_stall_in_the_log_the_handle_and_the_gauge_unt
         );
         consumer.liveness(secs(1)).unwrap();
     }
-    let lines = workload.warnings_with("all calls fail");
-    assert!(matches!(&*lines, [line] if line.contains(ERROR)), "{lines:?}");
+    let lines = workload.warnings_with("all handler calls are failing");
+    assert!(matches!(&*lines, [line] if line.contains(ERROR) && line.contains("is stalled")), "{lines:?}");
     workload.clock.advance(2 * MINUTE).await;
     assert!(
         consumer.progress() == Progress::Idle && gauge(0) && workload.logs.count("no longer stalled") == 1
@@ -129,7 +129,7 @@ async fn calls_that_all_hang_until_their_timeout_are_a_stall() {
     workload.clock.advance(10 * MINUTE).await;
     for _ in 0..20 {
         workload.clock.advance(MINUTE).await;
-        assert!(stall(&consumer).unwrap().detail.contains("the last error is timeout"));
+        assert!(stall(&consumer).unwrap().detail.contains("last error: timeout"));
     }
 }
 
@@ -199,7 +199,7 @@ async fn postponed_messages_are_isolated_without_a_warning_where_only_deliveries
     let _replicas = [(); 3].map(|()| workload.consumer(later).start().unwrap());
     workload.clock.advance(HOUR + 2 * MINUTE).await;
     assert_eq!((workload.queue.acked(), workload.warnings()), (50, vec![]));
-    assert_ne!(workload.logs.count("INFO message=a message may be killing the process"), 0);
+    assert_ne!(workload.logs.count("INFO message=a possible poison message is about to run"), 0);
 }
 
 #[tokio::test]
@@ -216,7 +216,7 @@ async fn a_consumer_is_running_again_when_its_queue_has_been_empty_after_an_outa
     throttled.resume();
     assert_eq!(throttled.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
     workload.clock.advance(2 * HOUR).await;
-    assert_eq!(workload.logs.count("no longer holds back"), 1, "{}", workload.logs.text());
+    assert_eq!(workload.logs.count("no longer throttled"), 1, "{}", workload.logs.text());
     assert_eq!((throttled.status(), throttled.progress()), (Status::Running, Progress::Idle));
 
     // Nothing has shown that the service is back, so the next failures are still postponed.
@@ -293,7 +293,7 @@ async fn a_trouble_that_comes_and_goes_is_logged_late_if_it_then_lasts() {
         ready.send_replace(is_ready);
         workload.clock.advance(secs(1)).await;
     }
-    assert_eq!((workload.warnings().len(), workload.logs.count("no longer holds back")), (5, 5));
+    assert_eq!((workload.warnings().len(), workload.logs.count("no longer paused")), (5, 5));
     workload.clock.advance(start + 10 * MINUTE - workload.clock.now()).await;
     assert_eq!(workload.warnings_with("not_ready").len(), 6);
     workload.clock.advance(HOUR).await;

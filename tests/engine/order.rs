@@ -73,7 +73,7 @@ async fn no_message_overtakes_one_whose_lease_has_ended_while_it_waited_for_its_
             }
         }
     }
-    assert!(logs.count("a waiting message has lost its lease") > 0, "{}", logs.text());
+    assert!(logs.count("the lease of a waiting message expired") > 0, "{}", logs.text());
 }
 
 /// Returns an ordered source with the messages 99 and 100 in its buffer. Only the first one has lost its lease.
@@ -115,7 +115,7 @@ async fn no_message_overtakes_one_whose_lease_has_ended_in_the_buffer() {
         [receive(&source).await, receive(&source).await].map(|delivery| delivery.message.id().to_owned())
     });
     assert_eq!(ids.await, ["99", "100"]);
-    assert_eq!(logs.count("a prefetched message has lost its lease"), 1, "{}", logs.text());
+    assert_eq!(logs.count("the lease of a prefetched message expired"), 1, "{}", logs.text());
 }
 
 #[tokio::test]
@@ -127,5 +127,5 @@ async fn receivers_that_overlap_have_no_order_to_keep_and_go_on() {
     let mut ids = both.await.map(|delivery| delivery.message.id().to_owned());
     ids.sort();
     assert_eq!(ids, ["100", "99"]);
-    assert!(logs.count("a prefetched message has lost its lease") <= 2, "{}", logs.text());
+    assert!(logs.count("the lease of a prefetched message expired") <= 2, "{}", logs.text());
 }

@@ -152,7 +152,7 @@ async fn healthy_messages_get_past_a_killer_whose_id_is_in_the_log() {
             let expected: &[_] = if matches!(broker, "nats" | "sqs") { &[] } else { &["killer"] };
             assert_eq!(process.dead_letters(), expected, "{broker} {style:?}");
             let text = logs.text();
-            let mut warnings = text.lines().filter(|line| line.contains("may be killing"));
+            let mut warnings = text.lines().filter(|line| line.contains("possible poison message"));
             assert!(warnings.any(|line| line.contains(r#"id="killer""#)), "{text}");
         }
     }
@@ -181,7 +181,7 @@ async fn the_wait_for_a_killer_in_another_queue_names_that_queue() {
         process.supervise(style, SECOND * 60, 50).await;
         let text = logs.text();
         let waits = Vec::from_iter(
-            text.lines().filter(|line| line.contains(r#"queue="second""#) && line.contains("holds back:")),
+            text.lines().filter(|line| line.contains(r#"queue="second""#) && line.contains("is throttled:")),
         );
         assert!(!waits.is_empty(), "{style:?}: {text}");
         assert!(waits.iter().all(|line| line.starts_with("WARN") && line.contains("first")), "{waits:#?}");

@@ -46,7 +46,7 @@ async fn a_forbidden_retry_waits_in_the_process_with_one_warning() {
             assert_eq!((failing.message.attempt(), source.health()), (attempt, Health::Ready));
         }
         source.ack(failing.receipt).await.unwrap();
-        assert_eq!((queue.acked(), logs.text().matches("wait in this process").count()), (3, 1));
+        assert_eq!((queue.acked(), logs.text().matches("waiting in this process").count()), (3, 1));
     }
 }
 

@@ -91,7 +91,7 @@ async fn a_message_returns_if_the_receive_of_a_wrapper_is_cancelled() {
     clock.until_idle().await;
     consumer.pause().await;
     assert_eq!(queue.stats().ready, 3);
-    assert_eq!(logs.count("a wrapper has dropped a delivery"), 1, "{}", logs.text());
+    assert_eq!(logs.count("a source wrapper dropped a delivery"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

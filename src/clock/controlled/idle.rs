@@ -106,7 +106,10 @@ pub(super) async fn until_idle(clock: &ControlledClock) {
             if !is_restless {
                 overruns.is_restless.store(true, SeqCst);
                 overruns.ignores_workers.fetch_or(!is_busy, SeqCst);
-                clock.hint("the clock moves on although a task is still running; it may block its thread, or never wait");
+                clock.hint(
+                    "the clock is advancing although a task is still running; the task may be \
+                     blocking its thread, or looping without ever waiting",
+                );
             }
             return;
         }
@@ -126,8 +129,8 @@ fn limit_call(call: &Call, awaited: &mut Option<(u64, Instant)>) {
     let (_, since) = awaited.get_or_insert_with(|| (call.number, Instant::now()));
     assert!(
         since.elapsed() < TEST_LIMIT,
-        "the clock has waited {TEST_LIMIT:?} of real time for {call}; if this call should outlast the time, let it sleep on \
-         `Context::clock`, or remove `wait_for_handlers`"
+        "the clock has waited {TEST_LIMIT:?} of real time for {call}; if this call is meant to keep running \
+         while the clock advances, make it sleep on `Context::clock`, or remove `wait_for_handlers`"
     );
 }
 

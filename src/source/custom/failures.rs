@@ -76,7 +76,7 @@ impl Failures {
         if number.is_power_of_two() {
             limited_warn!(
                 self.warnings, now, target: LOG, queue = self.queue, in_a_row = number, error = %Escaped(Chain(error)),
-                "the source could not receive, and is called again after a pause"
+                "the source could not receive messages; retrying after a pause"
             );
         }
     }

@@ -156,7 +156,10 @@ impl Receives {
         let mut state = self.lock();
         if let Some(error) = state.error.take().filter(|error| error.kind() != ErrorKind::Closed) {
             let queue = self.source.queue_name();
-            tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "the source could not receive");
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "the source could not receive messages"
+            );
         }
         state.arrived.drain(..).filter_map(|(_, id)| self.take_receipt(id)).collect()
     }
@@ -167,7 +170,8 @@ impl Receives {
         if calls > 0 && !self.lock().abort.is_cancelled() {
             tracing::info!(
                 target: LOG, queue = self.source.queue_name(), calls,
-                "calls of `receive` that still wait are dropped; if the server has reserved a message for one, it stays in flight"
+                "dropping pending `receive` calls; any message that the server has reserved for them stays \
+                 in flight"
             );
         }
         self.lock().abort.cancel();
