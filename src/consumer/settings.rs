@@ -137,7 +137,9 @@ impl Settings {
             state.scheduler.set_rate_limit(self.rate_limit);
             state.scheduler.permits = SharedLimit::permits(&mut self.shared_limits);
         });
-        let (queue, retries) = (&*control.queue, control.retry_policy.retries());
+        let queue = &*control.queue;
+        // The largest number stands for retries without a limit.
+        let retries = Some(control.retry_policy.retries()).filter(|retries| *retries < u32::MAX);
         tracing::info!(
             target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),

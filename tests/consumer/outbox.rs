@@ -173,6 +173,8 @@ async fn messages_that_cannot_be_published_cause_a_warning_every_30_s_and_then_l
     assert!((2..=3).contains(&logs.count("stays in the outbox")), "{}", logs.text());
     relay.clock.advance(20 * MINUTE).await;
     assert_eq!(logs.count("stays in the outbox"), 7);
+    // Its retries have no limit, so the first line names no number.
+    assert_eq!((logs.count("the consumer has started"), logs.count("retries=")), (1, 0), "{}", logs.text());
 }
 
 #[tokio::test]
