@@ -106,10 +106,8 @@ impl Format {
             #[allow(unreachable_patterns)] // with all three features
             _ => {
                 let (name, feature) = (self.name(), if self == Self::Deflate { "gzip" } else { self.name() });
-                Err(format!(
-                    "the body is compressed as `{name}`; turn on the feature `{feature}` of windlass"
-                )
-                .into())
+                Err(format!("the body is compressed as `{name}`; enable the `{feature}` feature of windlass")
+                    .into())
             }
         }
     }
@@ -212,21 +210,22 @@ pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
         let name = format.name();
         return Some(if std::ptr::eq(body, &message.body()[..]) {
             format!(
-                "the body looks compressed as `{name}`; let the producer set the content encoding `{name}`"
+                "the body appears to be compressed as `{name}`; set the content encoding `{name}` in the \
+                 producer"
             )
         } else {
-            format!("the decompressed body looks compressed as `{name}`; compress it only once")
+            format!("the decompressed body still appears to be compressed as `{name}`; compress it only once")
         });
     }
     if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[' | b'"', 0, ..]) {
-        return Some("the body looks like UTF-16; let the producer send UTF-8".to_owned());
+        return Some("the body looks like UTF-16; change the producer to send UTF-8".to_owned());
     }
     let label = message.content_encoding().or_else(|| encoding_header(message))?.trim();
     let is_unknown = !label.is_empty() && label != IDENTITY && Format::all_in(label).next().is_none();
     (is_unknown && str::from_utf8(body).is_err()).then(|| {
         format!(
-            "the body is not UTF-8, and its content encoding `{label:.40}` is ignored; \
-             send UTF-8, plain or compressed as gzip, deflate, zstd or lz4"
+            "the body is not UTF-8, and its content encoding `{label:.40}` is not supported; send UTF-8, \
+             either uncompressed or compressed as gzip, deflate, zstd or lz4"
         )
     })
 }

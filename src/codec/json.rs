@@ -75,8 +75,9 @@ pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
         // Confluent's framing is a zero, and the id of the schema in four bytes.
         [0, _, _, _, _, ..] => {
             refuse_spring_batch(message)?;
-            Err("the body starts with a zero byte, so it is not JSON in UTF-8; if it is framed for a Schema Registry, see \
-                 `windlass::codec` for its codecs".into())
+            Err("the body starts with a zero byte, so it is not UTF-8 JSON; if the producer uses a Schema \
+                 Registry, use one of the Confluent codecs in `windlass::codec`"
+                .into())
         }
         _ => Ok(json),
     }
@@ -110,7 +111,7 @@ fn explain(
     find_field: fn(&[u8]) -> Option<Path>,
 ) -> BoxError {
     if message.is_tombstone() {
-        return "the record is a tombstone; let the handler take an `Option`".into();
+        return "the record is a tombstone; change the handler to take an `Option`".into();
     }
     if let Some(hint) = compression::hint(message, json) {
         return format!("invalid JSON: {hint}").into();

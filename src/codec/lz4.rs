@@ -124,7 +124,9 @@ fn compression(message: &Message) -> Option<&str> {
 
 fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
     if bytes > max {
-        return Err(format!("the body has {bytes} bytes, at most {max} are allowed (`max_bytes`)").into());
+        return Err(
+            format!("the body has {bytes} bytes, which exceeds the limit of {max} (`max_bytes`)").into()
+        );
     }
     Ok(())
 }
@@ -145,11 +147,13 @@ pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<V
 
 /// Checks the length in the body before allocating memory.
 fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
-    let (length, block) = body.split_first_chunk::<4>().ok_or("the lz4 body has no length")?;
+    let (length, block) =
+        body.split_first_chunk::<4>().ok_or("the lz4 body is too short to contain its length prefix")?;
     let length = usize::try_from(u32::from_le_bytes(*length))?;
     if length > block.len().saturating_mul(MAX_RATIO) {
         return Err(format!(
-            "{} bytes of lz4 cannot contain {length} bytes; is the body compressed?",
+            "the lz4 block has {} bytes, too few for its stated length of {length} bytes; check that the \
+             body is compressed",
             block.len()
         )
         .into());

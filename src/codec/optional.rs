@@ -51,7 +51,8 @@ pub(super) fn tombstone() -> Message {
 pub(super) fn refuse_tombstone(message: &Message) -> Result<(), BoxError> {
     if message.is_tombstone() {
         return Err(
-            "the record is a tombstone; wrap the codec in `Optional`, and let the handler take an `Option`"
+            "the record is a tombstone; wrap the codec in `Optional`, and change the handler to take an \
+             `Option`"
                 .into(),
         );
     }

@@ -38,11 +38,11 @@ pub(super) fn decompress_deflate(body: &[u8], max_bytes: usize) -> Result<Vec<u8
         };
         let fits = output
             .read(decoder)
-            .map_err(|error| format!("invalid {name}: {error}; is the content encoding right?"))?;
+            .map_err(|error| format!("invalid {name}: {error}; check the content encoding"))?;
         if fits && !unread.is_empty() {
             let bytes = unread.len();
             return Err(format!(
-                "the body has {bytes} bytes after its {name} data; is the content encoding right?"
+                "the body has {bytes} extra bytes after its {name} data; check the content encoding"
             )
             .into());
         }
@@ -55,7 +55,7 @@ fn check_stated_size(body: &[u8], max_bytes: usize) -> Result<(), BoxError> {
     let stated = body.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
     // A body that is cut off ends with any number. The decoder reports that, unless the number could be true.
     if stated > max_bytes && stated <= body.len().saturating_mul(MAX_RATIO) {
-        return Err(format!("{}, or is cut off", bounded::too_large(max_bytes)).into());
+        return Err(format!("{}, or the body is truncated", bounded::too_large(max_bytes)).into());
     }
     Ok(())
 }

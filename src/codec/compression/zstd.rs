@@ -15,7 +15,7 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
     if matches!(zstd_safe::get_frame_content_size(body), Ok(Some(stated)) if stated > max_bytes as u64) {
         return Err(bounded::too_large(max_bytes));
     }
-    let mut context = DCtx::try_create().ok_or("there is no memory to decompress zstd")?;
+    let mut context = DCtx::try_create().ok_or("failed to allocate memory to decompress zstd")?;
     let mut too_small = body.len().saturating_mul(8).max(bounded::MIN_ROOM - 1);
     loop {
         let mut room = max_bytes;
@@ -27,7 +27,7 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
             Ok(_) => return Ok(plain),
             Err(code) if !zstd_safe::is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => {
                 let error = zstd_safe::get_error_name(code);
-                return Err(format!("invalid zstd: {error}; is the content encoding right?").into());
+                return Err(format!("invalid zstd: {error}; check the content encoding").into());
             }
             Err(_) if room == max_bytes => return Err(bounded::too_large(max_bytes)),
             Err(_) => too_small = room,

@@ -234,7 +234,7 @@ impl ConfluentAvro {
         let found = match name_of(types, payload)? {
             Some(name) if name == required => return Ok(()),
             Some(name) => format!("a `{name}`"),
-            None => "no record".into(),
+            None => "not a record".into(),
         };
         Err(format!(
             "the value is {found}, expected a `{required}`; check the name in `require_name`, \
@@ -251,7 +251,7 @@ impl ConfluentAvro {
         let mut body = frame::start(*id);
         let start = body.len();
         writer::write(schema, payload, &mut body)
-            .map_err(|mismatch| format!("the payload does not fit schema {id}: {mismatch}"))?;
+            .map_err(|mismatch| format!("the payload does not match schema {id}: {mismatch}"))?;
         self.check_name(schema, &body[start..])?;
         Ok(Message::new(body))
     }
@@ -306,14 +306,14 @@ fn name_of<'a>(types: &'a Types, mut payload: &[u8]) -> Result<Option<&'a str>, 
     let mut of = types.root();
     if let Kind::Union(branches) = &of.kind {
         let branch = varint::read(&mut payload).and_then(|index| branches.get(usize::try_from(index).ok()?));
-        of = &types[*branch.ok_or("the body names no branch of its union; check the producer")?];
+        of = &types[*branch.ok_or("the body has an invalid union index; check the producer")?];
     }
     Ok(matches!(of.kind, Kind::Record(_)).then_some(&of.name))
 }
 
 fn read_tombstone<T: DeserializeOwned>() -> Result<T, BoxError> {
     T::deserialize(UnitDeserializer::<Mismatch>::new())
-        .map_err(|_| "the record is a tombstone; let the handler take an `Option`".into())
+        .map_err(|_| "the record is a tombstone; change the handler to take an `Option`".into())
 }
 
 impl fmt::Debug for ConfluentAvro {

@@ -26,7 +26,7 @@ use crate::network::tls::trust_store_fix;
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const NO_REGISTRY: &str =
-    "check that the URL is that of a schema registry, on Apicurio with a path such as `/apis/ccompat/v6`";
+    "check that the URL points to a schema registry; Apicurio needs a path such as `/apis/ccompat/v6`";
 
 /// The longest chain of schemas that refer to each other.
 const MAX_REFERENCE_DEPTH: usize = 32;
@@ -84,7 +84,7 @@ impl Client {
             )
         })?;
         if registry.timeout.is_zero() {
-            return Err(invalid("`timeout` is 0 s; use a longer time"));
+            return Err(invalid("`timeout` must be greater than 0"));
         }
         if registry.context.as_ref().is_some_and(|name| name.contains(':')) {
             return Err(invalid("`context` contains a colon; pass only its name, such as `.staging`"));
@@ -94,7 +94,7 @@ impl Client {
         let (headers, secrets) = headers(registry).map_err(|text| invalid(&text))?;
         let identity = registry.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &**key));
         let tls = http::tls_config(registry.ca.as_deref(), identity).map_err(|error| {
-            let text = "`ca` or `client_certificate` cannot be used; pass their content in PEM format";
+            let text = "`ca` or `client_certificate` is invalid; pass the contents of the PEM files";
             invalid(text).with_source(error)
         })?;
         let http = http::client(tls, headers)
@@ -185,7 +185,10 @@ impl Client {
 
     pub(super) async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         within(&*self.clock, self.timeout, Box::pin(work)).await.unwrap_or_else(|| {
-            let text = format!("no reply within {:?}; check the registry, or raise `timeout`", self.timeout);
+            let text = format!(
+                "the registry did not respond within {:?}; check the registry, or raise `timeout`",
+                self.timeout
+            );
             Err(self.error(ErrorKind::Timeout, text))
         })
     }
@@ -239,7 +242,8 @@ impl Client {
             found.bytes += stored.schema.len();
             if depth == MAX_REFERENCE_DEPTH || found.bytes > MAX_BYTES {
                 let text = format!(
-                    "the references of the schema exceed {MAX_REFERENCE_DEPTH} levels or {MAX_BYTES} bytes; use fewer"
+                    "the schema's references exceed {MAX_REFERENCE_DEPTH} levels or {MAX_BYTES} bytes; use \
+                     fewer references"
                 );
                 return Err(self.error(ErrorKind::Invalid, text));
             }
@@ -265,26 +269,28 @@ impl Client {
             return Err(self.refusal(status, &body, missing));
         }
         // The error of serde would quote the reply, which may repeat a secret.
-        serde_json::from_slice(&body)
-            .map_err(|_| self.error(ErrorKind::Other, format!("the reply has no schema; {NO_REGISTRY}")))
+        serde_json::from_slice(&body).map_err(|_| {
+            self.error(ErrorKind::Other, format!("the response contains no schema; {NO_REGISTRY}"))
+        })
     }
 
     fn unanswered(&self, failure: Failure) -> Error {
         match failure {
             Failure::Certificate(error) => {
                 let text = format!(
-                    "a certificate was refused; {}check the host in the URL, pass the authority to \
+                    "a TLS certificate was rejected; {}check the host in the URL, pass the CA certificate to \
                      `SchemaRegistry::ca`, or set a `client_certificate` that the registry accepts",
                     trust_store_fix()
                 );
                 self.error(ErrorKind::Disconnected, text).with_source(error)
             }
             Failure::Disconnected(error) => {
-                let text = "the registry is unreachable; check that it runs, and its URL";
+                let text =
+                    "the registry is unreachable; check that it is running, and that the URL is correct";
                 self.error(ErrorKind::Disconnected, text).with_source(error)
             }
             Failure::TooLarge => {
-                let text = format!("the reply is larger than {MAX_BYTES} bytes; {NO_REGISTRY}");
+                let text = format!("the response is larger than {MAX_BYTES} bytes; {NO_REGISTRY}");
                 self.error(ErrorKind::Other, text)
             }
         }
@@ -309,9 +315,9 @@ impl Client {
             (422, Some(42201)) => (ErrorKind::Invalid, "correct the schema"),
             (429, _) => (ErrorKind::Other, "try again later, or raise the quota of the registry"),
             (300..=399, _) => {
-                (ErrorKind::Other, "redirects are not followed, so use their target as the URL")
+                (ErrorKind::Other, "redirects are not followed, so set the URL to the redirect target")
             }
-            _ => (ErrorKind::Other, "check the state and the log of the registry"),
+            _ => (ErrorKind::Other, "check the registry's health and logs"),
         };
         let reason = refusal
             .filter(|refusal| self.secrets.hide(&refusal.message) == refusal.message)
@@ -356,7 +362,7 @@ fn headers(registry: &SchemaRegistry) -> Result<(HeaderMap, Vec<String>), String
     for (name, value) in &registry.headers {
         // An invalid name may be a whole line with its secret, so the error does not quote it.
         let name = HeaderName::try_from(name)
-            .map_err(|_| "the name of a `header` is invalid; pass it without a colon and spaces")?;
+            .map_err(|_| "a `header` name is invalid; remove any colons and spaces from it")?;
         // A server can repeat a token without its scheme.
         secrets.extend(value.split_whitespace().map(str::to_owned));
         let value = sensitive(value.trim(), &format!("the header `{name}`"))?;

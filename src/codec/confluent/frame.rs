@@ -28,8 +28,9 @@ impl<'a> Frame<'a> {
         let key = message.headers().get(KEY).and_then(HeaderValue::as_bytes);
         let key = key.ok_or("the record has no key; check that its producer sets one")?;
         let frame = Self::split(message, "key", key.into(), KEY_HEADER)?;
-        SchemaId::of_key(message)
-            .ok_or("the key names no schema, and may be a plain number; check its serializer")?;
+        SchemaId::of_key(message).ok_or(
+            "the key has no schema id, and may be a plain number; check the producer's key serializer",
+        )?;
         Ok(frame)
     }
 
@@ -37,15 +38,15 @@ impl<'a> Frame<'a> {
         if let Some(value) = message.headers().get(header) {
             let (id, rest) = value.as_bytes().and_then(SchemaId::split).ok_or_else(|| {
                 format!(
-                    "the header `{header}` is no schema id of Confluent's Schema Registry; check the producer"
+                    "the header `{header}` is not a valid Confluent Schema Registry id; check the producer"
                 )
             })?;
             return Ok(Self { id, header_rest: Some(rest), body, start: 0 });
         }
         let (id, rest) = SchemaId::split(&body).ok_or_else(|| {
             format!(
-                "the {part} does not start with a schema id of Confluent's Schema Registry; \
-                 if its producer uses no registry, use a codec such as `Json` or `Protobuf`"
+                "the {part} does not start with a Confluent Schema Registry id; if the producer does not use \
+                 a registry, use a codec such as `Json` or `Protobuf`"
             )
         })?;
         Ok(Self { id, header_rest: None, start: body.len() - rest.len(), body })

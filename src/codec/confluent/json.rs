@@ -89,7 +89,7 @@ impl ConfluentJson {
         let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
         if let Err(error) = schema.schemas.validate(&payload, schema.root) {
             let causes: Vec<_> = error.causes.iter().map(|cause| one_line(cause)).collect();
-            return Err(format!("the payload does not fit schema {id}: {}", causes.join("; ")).into());
+            return Err(format!("the payload does not match schema {id}: {}", causes.join("; ")).into());
         }
         let mut body = frame::start(*id);
         body.extend(json);

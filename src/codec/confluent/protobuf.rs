@@ -97,7 +97,7 @@ impl ConfluentProtobuf {
             Record::read(message).map_err(frame::invalid)?;
         let reason = match meaning(&*self.cache.fetch(id).await?, &indexes) {
             Ok(Some(name)) => return Ok(Some(name.into())),
-            Ok(None) => format!("no message has the indexes {indexes:?}; check the producer"),
+            Ok(None) => format!("no message type has the indexes {indexes:?}; check the producer"),
             Err(reason) => reason,
         };
         Err(frame::invalid(format!("in schema {id}, {reason}").into()))
@@ -138,9 +138,13 @@ impl ConfluentProtobuf {
         let found = match meaning(outline, indexes).map_err(|reason| format!("in schema {id}, {reason}"))? {
             Some(found) if found == &**name => return parse(&frame.payload()[*start..]),
             Some(found) => format!("`{found}`"),
-            None => format!("unknown message {indexes:?}"),
+            None => format!("an unknown message {indexes:?}"),
         };
-        Err(format!("the record is the {found} of schema {id}, expected `{name}`; check the name in `ConfluentProtobuf::new`").into())
+        Err(format!(
+            "the record contains {found} from schema {id}, expected `{name}`; check the name in \
+             `ConfluentProtobuf::new`"
+        )
+        .into())
     }
 
     /// Returns the indexes of a message, and the messages that a reader can take them for. Needs no registry.

@@ -127,7 +127,7 @@ async fn json_and_protobuf_are_registered_and_read() {
         json!({ "$schema": "http://json-schema.org/draft-07/schema#", "type": "integer", "minimum": 1 });
     let json =
         ConfluentJson::new(&registry).unwrap().with_schema("counts", &schema.to_string()).await.unwrap();
-    assert_invalid(json.encode(&0), "does not fit");
+    assert_invalid(json.encode(&0), "does not match");
     assert_eq!(RecordViewer::new(&registry).unwrap().body(&json.encode(&7).unwrap()).await.unwrap(), "7");
 
     let schema = r#"syntax = "proto3"; package shop; message Item { string item = 1; uint32 count = 2; }"#;

@@ -189,7 +189,10 @@ async fn a_record_is_read_with_its_id_in_a_header_and_when_compressed() {
         assert_eq!(decode::<Item>(&codec, &gzipped(message)).await.unwrap(), lamp());
     }
     let wrong = record("avro").with_header("__value_schema_id", "7");
-    assert_invalid(decode::<Item>(&codec, &wrong).await, "the header `__value_schema_id` is no schema id");
+    assert_invalid(
+        decode::<Item>(&codec, &wrong).await,
+        "the header `__value_schema_id` is not a valid Confluent Schema Registry id",
+    );
 }
 
 #[tokio::test]
@@ -245,8 +248,8 @@ async fn a_payload_that_does_not_fit_is_not_published() {
     assert_invalid(server.avro().encode(&lamp()), "call `with_schema` or `with_latest_schema`");
     let codec = server.avro().with_latest_schema("orders-value").await.unwrap();
     for (payload, text) in [
-        (json!({ "item": "lamp" }), "at `count`: the payload lacks this field"),
-        (json!({ "item": "lamp", "count": 1, "size": 1 }), "at `size`: the schema lacks this field"),
+        (json!({ "item": "lamp" }), "at `count`: this field is missing from the payload"),
+        (json!({ "item": "lamp", "count": 1, "size": 1 }), "at `size`: this field is not in the schema"),
         (json!({ "item": "lamp", "count": u64::MAX }), "at `count`: the number does not fit the type `long`"),
         (
             json!({ "item": "lamp", "count": 1, "note": 1 }),
@@ -321,7 +324,7 @@ async fn a_tombstone_is_none() {
     let codec = Server::start().await.avro();
     assert_eq!(decode::<Option<Item>>(&codec, &tombstone()).await.unwrap(), None);
     assert_eq!(decode::<Option<Item>>(&codec, &record("avro")).await.unwrap(), Some(lamp()));
-    assert_invalid(decode::<Item>(&codec, &tombstone()).await, "let the handler take an `Option`");
+    assert_invalid(decode::<Item>(&codec, &tombstone()).await, "change the handler to take an `Option`");
     assert_tombstone(&codec.encode(&None::<Item>).unwrap());
 }
 
@@ -345,8 +348,8 @@ async fn hostile_bodies_are_invalid_and_allocate_little() {
         (json!("string"), HUGE, "only 0 are left"),
         (json!("string"), b"\x01", "a length is out of range"),
         (json!("long"), &[0xff; 11], "too long"),
-        (json!("long"), b"\x02\x02", "1 bytes follow"),
-        (json!(["null"]), HUGE, "the union has no index"),
+        (json!("long"), b"\x02\x02", "1 extra bytes after the value"),
+        (json!(["null"]), HUGE, "the union index 536870911 is out of range"),
         (json!({ "type": "fixed", "name": "F", "size": 1_u64 << 31 }), b"", "only 0 are left"),
         (json!({ "type": "array", "items": "long" }), HUGE, "incomplete"),
         (json!({ "type": "array", "items": "null" }), HUGE, "empty items"),
@@ -361,7 +364,10 @@ async fn hostile_bodies_are_invalid_and_allocate_little() {
     }
     let requests = server.requests();
     for body in [&b""[..], b"{}", b"\0\0\0", b"\0\xff\0\0\0\0", b"\x01short"] {
-        assert_invalid(decode::<Item>(&codec, &Message::new(body)).await, "does not start with a schema id");
+        assert_invalid(
+            decode::<Item>(&codec, &Message::new(body)).await,
+            "does not start with a Confluent Schema Registry id",
+        );
     }
     assert_eq!(server.requests(), requests);
 }

@@ -32,7 +32,7 @@ async fn json_and_protobuf_use_the_context_of_their_subject() {
     let registry = Server::start().await.registry();
     let json = ConfluentJson::new(&registry).unwrap();
     let json = json.with_schema(":.staging:json", r#"{"minimum": 1}"#).await.unwrap();
-    assert_invalid(json.encode(&0), "does not fit schema 1");
+    assert_invalid(json.encode(&0), "does not match schema 1");
     let protobuf = ConfluentProtobuf::new(&registry, "Item").unwrap();
     let protobuf = protobuf.with_schema(":.staging:proto", "message Item {}").await.unwrap();
     assert_eq!(decode::<Item>(&protobuf, &protobuf.encode(&lamp()).unwrap()).await.unwrap(), lamp());

@@ -30,7 +30,7 @@ async fn records_are_read_without_the_registry() {
 async fn a_payload_is_validated_with_references_and_written_as_python_does() {
     let codec = codec(&Server::start().await).with_latest_schema("json-value").await.unwrap();
     assert_eq!(codec.encode(&lamp()).unwrap().body(), record("json").body());
-    assert_invalid(codec.encode(&Item { count: 0, ..lamp() }), "does not fit schema 9: at '/count'");
+    assert_invalid(codec.encode(&Item { count: 0, ..lamp() }), "does not match schema 9: at '/count'");
 }
 
 #[tokio::test]
@@ -60,6 +60,6 @@ async fn a_schema_cannot_name_a_file() {
 async fn a_tombstone_is_none() {
     let codec = codec(&Server::start().await);
     assert_eq!(decode::<Option<Item>>(&codec, &tombstone()).await.unwrap(), None);
-    assert_invalid(decode::<Item>(&codec, &tombstone()).await, "let the handler take an `Option`");
+    assert_invalid(decode::<Item>(&codec, &tombstone()).await, "change the handler to take an `Option`");
     assert_tombstone(&codec.encode(&None::<Item>).unwrap());
 }

@@ -40,7 +40,10 @@ async fn a_key_that_cannot_be_decoded_names_the_cause() {
     let codec = Server::start().await.avro();
     assert_invalid(codec.decode_key::<Item>(&record("avro")).await, "has no key");
     let plain = with_key(tombstone(), &Message::new("customer-7"));
-    assert_invalid(codec.decode_key::<Item>(&plain).await, "the key does not start with a schema id");
+    assert_invalid(
+        codec.decode_key::<Item>(&plain).await,
+        "the key does not start with a Confluent Schema Registry id",
+    );
     let long = with_key(tombstone(), &Message::new(42_i64.to_be_bytes().to_vec()));
     assert_invalid(codec.decode_key::<Item>(&long).await, "may be a plain number");
     let unknown = with_key(tombstone(), &framed(77, b""));

@@ -57,8 +57,8 @@ async fn each_failure_has_its_kind_and_is_remembered_for_a_second() {
         (failure(50001, "store\nfailed"), Other, r#"500 Internal Server Error ("store\nfailed")"#),
         ((503, Value::Null), Other, "503"),
         ((307, Value::Null), Other, "redirects"),
-        ((200, json!("<html>")), Other, "the reply has no schema"),
-        ((200, json!("x".repeat(17 << 20))), Other, "the reply is larger"),
+        ((200, json!("<html>")), Other, "the response contains no schema"),
+        ((200, json!("x".repeat(17 << 20))), Other, "the response is larger"),
     ] {
         let before = server.requests();
         server.state().reply = Some(reply);
@@ -77,7 +77,7 @@ async fn an_unreachable_registry_is_disconnected() {
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let registry = SchemaRegistry::new(format!("http://{}", closed.local_addr().unwrap()));
     let codec = ConfluentAvro::new(&registry).unwrap();
-    assert_fails(decode::<Item>(&codec, &record("avro")).await, Disconnected, "check that it runs");
+    assert_fails(decode::<Item>(&codec, &record("avro")).await, Disconnected, "check that it is running");
     assert_fails(codec.with_latest_schema("orders-value").await, Disconnected, "subject orders-value");
 }
 
@@ -90,15 +90,15 @@ async fn a_registry_that_hangs_occupies_one_caller_after_the_first_timeout() {
     server.until_requests(2).await;
     assert_eq!(at_once(&codec, "avro").unwrap(), lamp());
     clock.advance(5 * SECOND).await;
-    assert_fails(first.await.unwrap(), Timeout, "no reply within 5s");
-    assert_fails(at_once(&codec, "avro with header"), Timeout, "no reply");
+    assert_fails(first.await.unwrap(), Timeout, "did not respond within 5s");
+    assert_fails(at_once(&codec, "avro with header"), Timeout, "did not respond");
 
     clock.advance(SECOND).await;
     let second = spawn(&codec, record("avro 2"));
     server.until_requests(3).await;
-    assert_fails(at_once(&codec, "avro 2"), Timeout, "no reply");
+    assert_fails(at_once(&codec, "avro 2"), Timeout, "did not respond");
     clock.advance(5 * SECOND).await;
-    assert_fails(second.await.unwrap(), Timeout, "no reply");
+    assert_fails(second.await.unwrap(), Timeout, "did not respond");
 
     server.state().hangs_on = None;
     clock.advance(SECOND).await;

@@ -40,7 +40,7 @@ async fn each_message_of_a_schema_is_read_only_as_itself() {
         }
     }
     let result = decode::<Item>(&codec(&server, "shop.Order"), &record("shop.Refund")).await;
-    assert_invalid(result, "the record is the `shop.Refund` of schema 10, expected `shop.Order`");
+    assert_invalid(result, "the record contains `shop.Refund` from schema 10, expected `shop.Order`");
 }
 
 #[tokio::test]

@@ -76,13 +76,13 @@ fn invalid_settings_are_refused_with_the_fix() {
     for (registry, text) in [
         (SchemaRegistry::new("localhost:8081"), "the URL is invalid; write `https://"),
         (SchemaRegistry::new("http://127.0.0.1:1/x@localhost"), "percent-encode"),
-        (valid().timeout(Duration::ZERO), "`timeout` is 0 s"),
-        (valid().client_certificate("client.pem", "client.key"), "in PEM format"),
-        (valid().header("a b", "c"), "the name of a `header`"),
+        (valid().timeout(Duration::ZERO), "`timeout` must be greater than 0"),
+        (valid().client_certificate("client.pem", "client.key"), "the contents of the PEM files"),
+        (valid().header("a b", "c"), "a `header` name"),
         (valid().header("a", "b\nc"), "the header `a` contains control characters"),
         (valid().header("Authorization", "a").bearer_token("b"), "remove one"),
         (valid().context(":.staging:"), "pass only its name"),
-        (valid().ca("ca.pem"), "in PEM format"),
+        (valid().ca("ca.pem"), "the contents of the PEM files"),
         (valid().bearer_token("a\nb"), "control characters"),
     ] {
         assert_invalid(ConfluentAvro::new(&registry), text);

@@ -86,7 +86,8 @@ impl<'a> Decoder<'a> {
             return mismatch;
         }
         Mismatch::new(format_args!(
-            "{mismatch}; inside an untagged enum, use numbers for all dates and times or for none, and likewise for decimals"
+            "{mismatch}; inside an untagged enum, dates and times must be either all numbers or all text, \
+             and so must decimals"
         ))
     }
 
@@ -235,7 +236,8 @@ fn check_count(fields: usize) -> Result<()> {
         return Ok(());
     }
     Err(Mismatch::new(format_args!(
-        "more than {MAX_FIELDS} fields inside `flatten` or a tagged enum need a conversion; use a plain struct"
+        "more than {MAX_FIELDS} fields inside `flatten` or a tagged enum need a type conversion; use a plain \
+         struct"
     )))
 }
 

@@ -30,7 +30,8 @@ pub(super) struct Input<'a> {
 }
 
 pub(super) fn count_empty(left: &mut usize) -> Result<()> {
-    let too_many = || Mismatch::new(format_args!("there are more than {MAX_EMPTY_ITEMS} empty items"));
+    let too_many =
+        || Mismatch::new(format_args!("the value exceeds the limit of {MAX_EMPTY_ITEMS} empty items"));
     *left = left.checked_sub(1).ok_or_else(too_many)?;
     Ok(())
 }
@@ -63,14 +64,14 @@ impl<'a> Input<'a> {
     pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
         let index = self.long()?;
         let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
-        choice.ok_or_else(|| Mismatch::new(format_args!("the {what} has no index {index}")))
+        choice.ok_or_else(|| Mismatch::new(format_args!("the {what} index {index} is out of range")))
     }
 
     pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
         let left = self.bytes.len();
         let taken = self.bytes.split_off(..length);
         taken.ok_or_else(|| {
-            Mismatch::new(format_args!("a value has {length} bytes, but only {left} are left"))
+            Mismatch::new(format_args!("a value needs {length} bytes, but only {left} are left in the body"))
         })
     }
 

@@ -28,7 +28,7 @@ impl<'a> Input<'a> {
         let value = seed.deserialize(self.value(self.types.root(), 0)?)?;
         match self.bytes.len() {
             0 => Ok(value),
-            extra => Err(Mismatch::new(format_args!("{extra} bytes follow the value"))),
+            extra => Err(Mismatch::new(format_args!("the body has {extra} extra bytes after the value"))),
         }
     }
 
@@ -149,7 +149,7 @@ impl<'a> Reader<'_, 'a> {
                 let value =
                     if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
                 if items.advance()? {
-                    Err(Mismatch::new("there are more items than the type takes"))
+                    Err(Mismatch::new("the value has more items than the Rust type can hold"))
                 } else {
                     Ok(value)
                 }
@@ -287,7 +287,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
             }
             (_, Some(Logical::VariableScaleDecimal)) => visitor.visit_string(self.decimal()?),
             (_, Some(Logical::Opaque(name))) => {
-                Err(Mismatch::new(format_args!("a `{name}` is no text; read it as bytes")))
+                Err(Mismatch::new(format_args!("a `{name}` cannot be read as text; read it as bytes")))
             }
             (Kind::Bytes | Kind::Fixed(_), None) => visitor.visit_bytes(self.bytes()?),
             _ => self.plain(visitor),
@@ -488,7 +488,7 @@ impl<'de> MapAccess<'de> for Fields<'_, '_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
-        let field = self.left.next().ok_or_else(|| Mismatch::new("the record has no further field"))?;
+        let field = self.left.next().ok_or_else(|| Mismatch::new("the record has no more fields"))?;
         let (types, before) = (self.input.types, self.input.bytes.len());
         let outer = self.input.path;
         self.input.path = extend(outer, field);
@@ -525,7 +525,7 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
         // The variant `String` of an enum of symbols must not take every text.
         if matches!(self.reader.of.kind, Kind::String | Kind::Enum { .. }) {
             return Err(Mismatch::new(format_args!(
-                "the variant `{}` is named after its branch, but has no field for the value; add one",
+                "the variant `{}` matches a union branch, but has no field to hold the value; add one",
                 self.variant
             )));
         }

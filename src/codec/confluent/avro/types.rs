@@ -148,7 +148,7 @@ impl Parser {
         let keyword = match json {
             Value::Array(branches) => return self.parse_union(branches, namespace),
             Value::String(keyword) => keyword,
-            _ => match json.get("type").ok_or("a type lacks `type`")? {
+            _ => match json.get("type").ok_or("a type definition is missing the attribute `type`")? {
                 Value::String(keyword) => keyword,
                 inner => return self.parse(inner, namespace),
             },
@@ -187,12 +187,15 @@ impl Parser {
     }
 
     fn parse_named(&mut self, keyword: &str, json: &Value, namespace: &str) -> Result<usize, String> {
-        let name = json["name"].as_str().ok_or_else(|| format!("a type `{keyword}` lacks `name`"))?;
+        let name = json["name"]
+            .as_str()
+            .ok_or_else(|| format!("a definition of type `{keyword}` is missing the attribute `name`"))?;
         let name = full_name(name, json["namespace"].as_str().unwrap_or(namespace));
         if name.len() > MAX_NAME {
             return Err(format!("a name has more than {MAX_NAME} bytes"));
         }
-        let lacks = |attribute: &str| format!("`{name}` lacks valid `{attribute}`");
+        let lacks =
+            |attribute: &str| format!("the attribute `{attribute}` of `{name}` is missing or invalid");
         let kind = match keyword {
             "enum" => Kind::Enum {
                 symbols: serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?,

@@ -158,7 +158,8 @@ impl Writer<'_> {
         if known < entries.len()
             && let Some((extra, _)) = present(entries).find(|(key, _)| !is_known(key))
         {
-            let text = "the schema lacks this field; add it there, or use `#[serde(skip_serializing)]`";
+            let text =
+                "this field is not in the schema; add it to the schema, or use `#[serde(skip_serializing)]`";
             return Err(Mismatch::new(text).in_field(extra));
         }
         fields.iter().try_for_each(|field| {
@@ -192,11 +193,13 @@ impl Writer<'_> {
             }
             (Some(value), _) => return self.value(of, value, out),
             (None, Some(_)) if origin == Origin::Flattened && is_nullable() => {
-                "a struct with `flatten` lacks this field, which can mean `null` or the default; \
-                 add it, without `skip_serializing_if`"
+                "this field is missing from a struct with `flatten`, so it could mean either `null` or the \
+                 default; add the field, without `skip_serializing_if`"
             }
             (None, Some(default)) => return Self { is_default: true, ..self }.value(of, default, out),
-            (None, None) => "the payload lacks this field; add it, or give it a default in the schema",
+            (None, None) => {
+                "this field is missing from the payload; add it, or give it a default in the schema"
+            }
         };
         Err(Mismatch::new(text))
     }
@@ -263,8 +266,8 @@ fn is_plain_number(of: &Type) -> bool {
 
 fn ambiguity(value: &Value, first: &Type, second: &Type) -> Mismatch {
     Mismatch::ambiguous(format_args!(
-        "{} fits both {} and {}; put it in a variant that is named after its branch, \
-         such as one with `#[serde(rename = \"{}\")]`",
+        "{} fits both {} and {}; wrap it in an enum variant named after the intended union branch, for \
+         example with `#[serde(rename = \"{}\")]`",
         value.describe(),
         first.describe(),
         second.describe(),

@@ -100,7 +100,7 @@ impl Schema for Outline {
         }
         if let Some(package) = package {
             if package.len() > MAX_NAME {
-                return Err(format!("its package has more than {MAX_NAME} bytes"));
+                return Err(format!("its package name has more than {MAX_NAME} bytes"));
             }
             messages.iter_mut().for_each(|message| message.name = format!("{package}.{}", message.name));
         }

@@ -49,7 +49,7 @@ async fn a_codec_tells_the_name_of_a_record() {
     ] {
         assert_eq!(codec.record_name(&message).await.unwrap().as_deref(), name);
     }
-    assert_invalid(codec.record_name(&framed(union, &[6])).await, "no branch");
+    assert_invalid(codec.record_name(&framed(union, &[6])).await, "invalid union index");
     let protobuf = ConfluentProtobuf::new(&server.registry(), "Other").unwrap();
     assert_eq!(protobuf.record_name(&record("shop.Order")).await.unwrap().unwrap(), "shop.Order");
 }

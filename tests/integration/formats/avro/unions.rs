@@ -81,7 +81,7 @@ async fn an_empty_record_is_a_unit_variant_or_a_unit_struct() {
     assert_round_trip(&schema, Letter::B, &[4]).await;
     assert_round_trip(&schema, B, &[4]).await;
     assert_round_trip(&record_of("B", &[]), Letter::B, &[]).await;
-    assert_invalid(write(&json!(["string", event("B")]), Letter::B).await, "lacks this field");
+    assert_invalid(write(&json!(["string", event("B")]), Letter::B).await, "this field is missing");
 }
 
 #[tokio::test]
