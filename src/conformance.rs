@@ -57,7 +57,7 @@
 //! It prints a line to stderr, which `cargo test` shows without `--nocapture`:
 //!
 //! ```text
-//! skipped: a_message_returns_when_its_lease_ends on jobs::InMemory: the broker has no leases
+//! skipped: a_message_returns_when_its_lease_ends on jobs::InMemory: the broker does not use leases
 //! ```
 //!
 //! The line starts with `partly skipped` if the other checks of the case have run.

@@ -185,9 +185,15 @@ pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(har
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
-    assert!(source.set_in_use(&delivery.receipt, false), "a message in flight may not wait");
+    assert!(
+        source.set_in_use(&delivery.receipt, false),
+        "`set_in_use(false)` returned false for a message in flight"
+    );
     expect_empty(harness, &source).await;
-    assert!(source.set_in_use(&delivery.receipt, true), "a message may not start after its wait");
+    assert!(
+        source.set_in_use(&delivery.receipt, true),
+        "`set_in_use(true)` returned false for a message in flight"
+    );
     ack(&source, delivery).await;
     close(&source).await;
     expect_empty(harness, &open(harness).await).await;
@@ -339,7 +345,7 @@ pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H
     publish(harness, ["a"]).await;
     let a = next(&source, "a").await;
     if a.receipt.has_token() || relies_on_defaults(&*source) {
-        return skip("the source need not know its own receipts");
+        return skip("the source is not required to recognize its own receipts");
     }
     release(&source).await;
     if harness.capabilities().partitioned {
@@ -492,7 +498,11 @@ pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_atte
         lease = Lease::from_now(&source);
         expect_sample(&delivery.message);
         expect_first_attempt(harness, &delivery);
-        assert_eq!(delivery.message.unsettled_deliveries(), 0, "the message has returned as after a crash");
+        assert_eq!(
+            delivery.message.unsettled_deliveries(),
+            0,
+            "the redelivery was counted as an unsettled delivery, as after a crash"
+        );
     }
 }
 
@@ -549,7 +559,7 @@ pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harn
     }
 }
 
-const NO_LEASES: &str = "the broker has no leases";
+const NO_LEASES: &str = "the broker does not use leases";
 
 pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
     let Some(lease) = harness.capabilities().lease else { return skip(NO_LEASES) };
@@ -606,7 +616,7 @@ pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) 
     let mut missing: Vec<_> = ids.into_iter().chain(["later".to_owned()]).collect();
     let (mut received, mut acked) = (0, 0);
     while !missing.is_empty() {
-        assert!(received < 1_000, "{missing:?} did not arrive, and other messages keep returning");
+        assert!(received < 1_000, "{missing:?} did not arrive, while other messages kept being redelivered");
         let delivery = receive_again(harness, &source).await;
         received += 1;
         missing.retain(|id| id != delivery.message.id());
@@ -617,7 +627,7 @@ pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) 
         }
         harness.pass(Duration::from_millis(10)).await;
     }
-    assert!(acked > 0, "no ack succeeds after a lost connection");
+    assert!(acked > 0, "no ack succeeded after the connection was lost");
 }
 
 pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
@@ -631,10 +641,13 @@ pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
         return skip(NO_CUTS);
     }
     if harness.capabilities().partitioned {
-        assert!(!source.set_in_use(&delivery.receipt, true), "a message of a lost partition may start");
+        assert!(
+            !source.set_in_use(&delivery.receipt, true),
+            "`set_in_use(true)` returned true for a message from a lost partition"
+        );
     }
     let settled = soon("an ack", source.ack(delivery.receipt)).await;
-    expect_lost(&settled.expect_err("an ack over a lost connection fails"));
+    expect_lost(&settled.expect_err("an ack over a lost connection must fail"));
     hand_over(&source).await;
     arrives(&open(harness).await, "a").await;
 }

@@ -6,8 +6,8 @@ use crate::error::ErrorKind;
 use crate::source::defaults::Method;
 use crate::source::{Receipt, innermost};
 
-pub(super) const NO_CLOSE: &str = "the source has no `close`";
-pub(super) const NO_CUTS: &str = "the harness has no `cut_connections`";
+pub(super) const NO_CLOSE: &str = "the source does not implement `close`";
+pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connections`";
 
 /// Returns true if sources of this kind implement `close`. Unless it is an engine, only closing another one shows that.
 pub(super) async fn has_close<H: Harness>(harness: &H, source: &Source) -> bool {

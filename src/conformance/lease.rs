@@ -28,7 +28,7 @@ impl Lease {
     /// Reports a skip if the end of the lease could explain what the case has seen.
     pub(super) fn report_if_over(self, source: &Source) {
         if self.left(source).is_zero() {
-            skip_part("the lease ended during the case; choose a longer one");
+            skip_part("the lease expired during the case; choose a longer one");
         }
     }
 
@@ -41,7 +41,8 @@ impl Lease {
             return delivery;
         }
         let received = within(&*source.clock(), self.left(source), receive(source)).await;
-        received.unwrap_or_else(|| panic!("a message did not return within its lease of {:?}", self.length))
+        received
+            .unwrap_or_else(|| panic!("a message was not redelivered within its lease of {:?}", self.length))
     }
 
     /// Receives the message with this id.

@@ -46,14 +46,14 @@ pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source
         return other;
     }
     for _ in 0..10 {
-        assert!(try_cut(harness).await, "{NO_CUTS}, which partitions need");
+        assert!(try_cut(harness).await, "{NO_CUTS}, which is required for a partitioned broker");
         let (receiver, delivery) = receive_from_owner(harness, [owner, &other]).await;
         nack(receiver, delivery, Nack::requeue_now("test")).await;
         if Arc::ptr_eq(receiver, &other) {
             return other;
         }
     }
-    skip_part("the partition always returned to its first owner");
+    skip_part("the partition was always reassigned to its first owner");
     close(&other).await;
     Arc::clone(owner)
 }

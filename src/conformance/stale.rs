@@ -56,7 +56,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
     release(&source).await;
     if !take_back(harness).await {
         return skip(if harness.capabilities().lease.is_some() {
-            "the harness has no `end_leases`"
+            "the harness does not implement `end_leases`"
         } else {
             NO_CUTS
         });

@@ -17,7 +17,7 @@ pub(super) type Source = Arc<dyn MessageSource>;
 const LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
-    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| panic!("{what} takes longer than {LIMIT:?}"))
+    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| panic!("{what} timed out after {LIMIT:?}"))
 }
 
 /// Opens a source as a consumer or a stream sees it.
@@ -48,7 +48,7 @@ pub(super) async fn next(source: &Source, id: &str) -> Delivery {
 }
 
 pub(super) fn expect_id(delivery: Delivery, id: &str) -> Delivery {
-    assert_eq!(delivery.message.id(), id, "another message was received");
+    assert_eq!(delivery.message.id(), id, "the wrong message was received");
     delivery
 }
 

@@ -87,7 +87,7 @@ impl World {
         let rank = self.plan.faults.iter().rposition(delays)?;
         if state.take_fault(Fault::Late(number)) {
             let has_key = self.baseline.messages.get(number).is_some_and(|seen| seen.key.is_some());
-            let others = if has_key { "those with other keys" } else { "the others" };
+            let others = if has_key { "the messages with other keys" } else { "the others" };
             state
                 .trace
                 .faults

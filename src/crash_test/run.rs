@@ -74,7 +74,7 @@ async fn call<T>(options: &Options, name: &str, future: impl Future<Output = T>)
     match within(&SystemClock, options.timeout, catch_quietly(future)).await {
         Some(result) => result.map_err(|panic| format!("{name} has failed: {panic}")),
         None => Err(format!(
-            "{name} has not ended after {:?}. If it needs more time, raise `CrashTest::timeout`.",
+            "{name} timed out after {:?}. If it needs more time, raise `CrashTest::timeout`.",
             options.timeout
         )),
     }
@@ -100,10 +100,12 @@ async fn serve(world: &Arc<World>, service: Service, is_quiet: bool) -> Result<(
         )),
         received => match (running.join(), received) {
             (Ok(_), Ok(result)) => result,
-            _ => Err("The service has panicked outside of its tasks, as in a destructor.".to_owned()),
+            _ => {
+                Err("The service has panicked outside of its tasks, for example in a destructor.".to_owned())
+            }
         },
     });
-    waiting.await.map_err(|error| format!("The wait for the service has failed: {error}"))?
+    waiting.await.map_err(|error| format!("Failed to wait for the service's thread: {error}"))?
 }
 
 fn refuse_dead_letters(world: &World) -> Result<(), String> {

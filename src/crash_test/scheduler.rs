@@ -140,8 +140,8 @@ impl Scheduler {
         let limit = self.world.options.timeout;
         if !self.threads.wait_for_end(limit) {
             return Err(format!(
-                "A function in `spawn_blocking` still runs {limit:?} after the end of the service. The test cannot stop a \
-                 thread, so let the function return when its channel closes."
+                "A function in `spawn_blocking` is still running {limit:?} after the service stopped. The \
+                 test cannot stop a thread, so make the function return when its channel closes."
             ));
         }
         let consumed = self.world.lock().consumed.clone();
@@ -247,15 +247,15 @@ impl Scheduler {
 
     fn explain_timeout(&self) -> String {
         let state = self.world.lock();
-        let mut text = format!("The run has not ended after {:?}.", self.world.options.timeout);
+        let mut text = format!("The run timed out after {:?}.", self.world.options.timeout);
         // Writing to a string cannot fail.
         for call in state.waiting_calls() {
-            let _ = write!(text, "\nIt waits for {}.", state.describe(call));
+            let _ = write!(text, "\nIt is waiting for {}.", state.describe(call));
         }
         if let Some(gate) = state.describe_last_gate() {
             let _ = write!(
                 text,
-                "\nThe service was last {gate}. A task that polls must sleep on the clock of the broker."
+                "\nThe service was last seen {gate}. A task that polls must sleep on the broker's clock."
             );
         }
         let mut unfinished = self.unfinished(&state).peekable();
@@ -275,8 +275,8 @@ impl Scheduler {
 fn explain_start(instance: InstanceId, error: &str) -> String {
     if instance.is_second {
         format!(
-            "The start function has failed for a second instance: {error}\nIf the service never runs twice at once, add \
-             `CrashTest::single_instance`."
+            "The start function has failed for a second instance: {error}\nIf only one instance of the \
+             service ever runs at a time, add `CrashTest::single_instance`."
         )
     } else {
         format!("The start function has failed: {error}")

@@ -85,7 +85,7 @@ fn read_settings(options: &Options) -> Result<(u64, Option<Plan>), String> {
     })?;
     let replay = variable(REPLAY_VARIABLE)?.or_else(|| options.replay.clone()).map(|text| {
         Plan::parse(&text).ok_or_else(|| {
-            format!("The replay {text:?} describes no run. Copy it from the output of a failure.")
+            format!("The replay value {text:?} is invalid. Copy it from the output of a failed test.")
         })
     });
     Ok((seeds, replay.transpose()?))

@@ -26,7 +26,8 @@ impl AtGate<'_> {
 
     pub(super) fn end_lease(&self) -> bool {
         let mut state = self.world.lock();
-        state.take_fault(Fault::LeaseEnd(self.site)) && self.take_message_back(&mut state, "The lease ends")
+        state.take_fault(Fault::LeaseEnd(self.site))
+            && self.take_message_back(&mut state, "The lease expires")
     }
 
     pub(super) fn cut_off(&self) -> bool {
@@ -34,8 +35,10 @@ impl AtGate<'_> {
         if !state.take_fault(Fault::CutOff(self.site)) {
             return false;
         }
-        let event =
-            format!("The handler is cut off for {:?}, and cancelled", self.world.options.longest_delay);
+        let event = format!(
+            "The handler loses its connection for {:?} and is cancelled",
+            self.world.options.longest_delay
+        );
         if !self.take_message_back(&mut state, &event) {
             return false;
         }
@@ -70,7 +73,7 @@ impl AtGate<'_> {
     }
 
     pub(super) fn overtake(&self) -> bool {
-        let wait = format!("stands still for {:?}", self.world.options.longest_delay);
+        let wait = format!("stalls for {:?}", self.world.options.longest_delay);
         if !self.pass_another_message(Fault::Overtaken, &wait) {
             return false;
         }
@@ -100,7 +103,7 @@ impl AtGate<'_> {
         }
         let moment = state.describe_gate(self.place);
         let delay = self.world.options.longest_delay;
-        state.trace.faults.push(format!("The service stands still for {delay:?} {moment}."));
+        state.trace.faults.push(format!("The service stalls for {delay:?} {moment}."));
         drop(state);
         self.stand_still();
         true
