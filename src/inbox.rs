@@ -134,8 +134,8 @@ impl Inbox {
             Identity::Id => self.argument(&[queue, message.id()]),
             Identity::IdAndHash(hash) => self.argument(&[queue, message.id(), &hash]),
             Identity::None => Err(self.refusal(
-                "the first publisher has set no id, so a duplicate would look like a new message; set one \
-                 (`message_id` on RabbitMQ), or pass a field of the payload to `Inbox::custom_key`",
+                "the message was published without an id, so duplicates cannot be detected; set an id in the \
+                 publisher (`message_id` on RabbitMQ), or pass a payload field to `Inbox::custom_key`",
             )),
         }
     }
@@ -147,9 +147,9 @@ impl Inbox {
     /// A [terminal](HandlerError::terminal) error if `id` is empty, or if the retention is 0.
     pub fn custom_key(&self, queue: &str, id: impl ToString) -> Result<String, HandlerError> {
         match id.to_string() {
-            id if id.is_empty() => {
-                Err(self.refusal("the id for `custom_key` is empty; pass one that no other message has"))
-            }
+            id if id.is_empty() => Err(self.refusal(
+                "the id for `custom_key` is empty; pass a value that uniquely identifies the message",
+            )),
             id => self.argument(&[queue, &id]),
         }
     }
@@ -157,7 +157,9 @@ impl Inbox {
     /// Returns 32 hexadecimal digits, a space, and the retention in milliseconds.
     fn argument(&self, parts: &[&str]) -> Result<String, HandlerError> {
         if self.retention.is_zero() {
-            return Err(self.refusal("the retention is 0, so no duplicate would be found; set a longer one"));
+            return Err(self.refusal(
+                "the retention is 0, so duplicates would never be detected; set a longer retention",
+            ));
         }
         note_inbox();
         let mut bytes = Vec::new();

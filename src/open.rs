@@ -173,7 +173,8 @@ impl Connector {
             feature => {
                 let slashes = if rest.starts_with("//") { "//" } else { "" };
                 Err(invalid(format!(
-                    "this program cannot open `{scheme}:{slashes}` URLs; turn on the feature `{feature}` of windlass"
+                    "this build does not support `{scheme}:{slashes}` URLs; enable the `{feature}` feature \
+                     of windlass"
                 )))
             }
         }
@@ -230,7 +231,7 @@ fn explain_paused_time(error: Error) -> Error {
         return error;
     }
     error.with_message(
-        "the time of tokio is paused, so a time limit ends before a server or a file can answer; remove `start_paused`, \
+        "tokio's clock is paused, so timeouts expire before the broker can respond; remove `start_paused`, \
          or use the memory broker",
     )
 }

@@ -147,9 +147,10 @@ fn not_encoded(queue: &str, error: BoxError) -> Error {
 fn check_size(message: &Message, max: usize) -> Result<(), BoxError> {
     let bytes = message.body().len();
     if bytes > max {
-        return Err(
-            format!("the body has {bytes} bytes, at most {max} are allowed (`max_body_bytes`)").into()
-        );
+        return Err(format!(
+            "the body has {bytes} bytes, which exceeds the limit of {max} (`max_body_bytes`)"
+        )
+        .into());
     }
     Ok(())
 }

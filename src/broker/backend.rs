@@ -220,12 +220,13 @@ fn refuse_options(queue: &str, options: &SourceOptions) -> Result<()> {
 }
 
 pub(crate) fn cannot_list() -> Error {
-    Error::new(ErrorKind::Unsupported, "list queues")
-        .with_message("name the queues; on RabbitMQ, you can instead set `Connector::management_api`")
+    Error::new(ErrorKind::Unsupported, "list queues").with_message(
+        "pass the queue names explicitly; on RabbitMQ, you can set `Connector::management_api` instead",
+    )
 }
 
 pub(crate) fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
     let error = Error::new(ErrorKind::Unsupported, operation)
-        .with_message("see `docs/brokers.md` for those that support it");
+        .with_message("see `docs/brokers.md` for the brokers that support it");
     Box::pin(ready(Err(error)))
 }

@@ -61,15 +61,19 @@ impl Broker {
         let Ok(Some(backend)) = self.builtin("find queue") else { return Vec::new() };
         let caveat = |setting| {
             format!(
-                "queue \"{queue}\" has `{setting}`, so the broker removes the copies that no consumer takes in time; \
-                 start the consumers first"
+                "queue \"{queue}\" has `{setting}`, so the broker will remove copied messages that are not \
+                 consumed in time; start the consumers first"
             )
         };
         match backend.find_limits(queue, options).await {
             Ok(settings) => settings.into_iter().map(caveat).collect(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
-                vec![format!("queue \"{queue}\" may have a TTL that removes the copies: {}", Chain(&error))]
+                vec![format!(
+                    "failed to check whether queue \"{queue}\" has a TTL that would remove the copied \
+                     messages: {}",
+                    Chain(&error)
+                )]
             }
         }
     }

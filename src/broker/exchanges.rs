@@ -42,8 +42,8 @@ impl Broker {
         let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
         published.await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
-                "exchange {exchange:?} has no queue for the key {key:?}; add one with `bind`, or use `broadcast_to` if the \
-                 message needs no listener"
+                "no queue is bound to exchange {exchange:?} for the routing key {key:?}; add one with \
+                 `bind`, or use `broadcast_to` if the message may be dropped"
             )),
             _ => error,
         })
@@ -120,7 +120,7 @@ fn accept_unroutable(published: Result<()>) -> Result<()> {
 
 fn check_exchange(exchange: &str) -> Result<()> {
     if exchange.is_empty() {
-        let text = "the name of the exchange is empty; to use the default exchange, `publish` to the queue";
+        let text = "the exchange name is empty; to use the default exchange, `publish` directly to the queue";
         return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
     }
     check_name("publish", exchange)

@@ -42,7 +42,7 @@ impl Broker {
                 Some(Err(error)) if error.kind() == ErrorKind::Closed => Health::Closed,
                 Some(Err(error)) => Health::NotReady { reason: Chain(&error).to_string() },
                 None => Health::NotReady {
-                    reason: format!("the broker has not answered for {} s", LIMIT.as_secs()),
+                    reason: format!("the broker did not respond within {} s", LIMIT.as_secs()),
                 },
             }
         })

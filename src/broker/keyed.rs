@@ -86,8 +86,9 @@ impl Broker {
         self.only_builtin(CONVERT)?.convert_queue(queue, limit).await?;
         if limit.is_some() {
             let caveat = format!(
-                "queue \"{queue}\" now needs consumers of windlass 0.1.3 or later; before a rollback, run `windlass convert \
-                 {queue} --plain`, or call `convert_queue` with `None`"
+                "queue \"{queue}\" now requires consumers with windlass 0.1.3 or later; before you roll back \
+                 to an older version, run `windlass convert {queue} --plain`, or use `convert_queue` with \
+                 `None`"
             );
             self.warn_of(vec![caveat], queue);
         }
@@ -106,12 +107,16 @@ fn check(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32
     let text = match u32::try_from(max_per_key) {
         _ if is_dead_letter_queue(queue) => {
             format!(
-                "{queue:?} is a dead-letter queue, whose keys would hide messages from a redrive; name its queue"
+                "{queue:?} is a dead-letter queue, which cannot be keyed because a redrive would miss \
+                 messages; use the name of the original queue"
             )
         }
         Ok(limit @ 1..=HIGHEST_LIMIT) => return Ok(limit),
         _ => {
-            format!("`max_per_key` is {max_per_key}; use 1 for order, or up to {HIGHEST_LIMIT} for fairness")
+            format!(
+                "`max_per_key` is {max_per_key}, which is out of range; use 1 for ordering, or up to \
+                 {HIGHEST_LIMIT} for fairness between keys"
+            )
         }
     };
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
@@ -124,14 +129,18 @@ fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
         Some(found) if wanted > 1 => {
             tracing::warn!(
                 target: "windlass::broker", queue, found, wanted,
-                "the queue keeps its own `max_per_key`; change it with `windlass convert` or `convert_queue`"
+                "the queue already exists with a different `max_per_key`, which stays in effect; change it \
+                 with `windlass convert` or `convert_queue`"
             );
             return Ok(());
         }
-        Some(found) => format!("runs {found} messages of a key at once, so it keeps no order"),
-        None => "exists as a plain queue".to_owned(),
+        Some(found) => {
+            format!("already exists with a `max_per_key` of {found}, so it does not guarantee ordering")
+        }
+        None => "already exists as a plain queue".to_owned(),
     };
     Err(Error::new(ErrorKind::Invalid, CREATE).with_message(format!(
-        "queue {queue:?} {cause}; run `windlass convert {queue} --max-per-key {wanted}`, or call `convert_queue`"
+        "queue {queue:?} {cause}; run `windlass convert {queue} --max-per-key {wanted}`, or use \
+         `convert_queue`"
     )))
 }

@@ -96,7 +96,8 @@ impl Broker {
         list().await.unwrap_or_else(|error| {
             tracing::warn!(
                 target: "windlass::overview", error = %Escaped(Chain(&error)),
-                "delayed messages and those in flight are unknown"
+                "failed to query the management API, so the counts of delayed and in-flight messages are \
+                 unknown"
             );
             Vec::new()
         })

@@ -132,7 +132,8 @@ impl LiveFacts {
     };
 
     pub(crate) const NONE: Self = {
-        const REASON: &str = "the driver of this broker cannot do that; use the tools of the broker";
+        const REASON: &str =
+            "this broker's driver does not support the operation; use the broker's own tools";
         Self {
             no_listing: Some(REASON),
             no_changes: Some(REASON),

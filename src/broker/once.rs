@@ -54,13 +54,15 @@ impl Once {
     fn check(&self) -> Result<()> {
         let text = if !(1..=LONGEST_KEY).contains(&self.key.len()) {
             format!(
-                "the key has {} bytes; use 1 to {LONGEST_KEY} bytes, such as an id or a hash",
+                "the deduplication key has {} bytes; use 1 to {LONGEST_KEY} bytes, such as an id or a hash",
                 self.key.len()
             )
         } else if self.key.contains('\0') {
-            "the key contains NUL, which a database cannot store as text; remove or encode it".to_owned()
+            "the deduplication key contains a NUL character, which databases cannot store as text; remove or \
+             encode it"
+                .to_owned()
         } else if !(Duration::from_millis(1)..=LONGEST_WAIT).contains(&self.window) {
-            format!("the window of the key is {:?}; use 1 ms to 30 years", self.window)
+            format!("the deduplication window of {:?} is out of range; use 1 ms to 30 years", self.window)
         } else {
             return Ok(());
         };
@@ -138,7 +140,7 @@ impl Broker {
 /// Returns the error for a broker or a queue that has no keys.
 pub(crate) fn cannot_deduplicate() -> Error {
     Error::new(ErrorKind::Unsupported, "publish once").with_message(
-        "the broker cannot recognize a duplicate; use `publish` with a stable id, and skip duplicates in the handler \
-         with `windlass::inbox`",
+        "the broker does not support deduplication; use `publish` with a stable id, and skip duplicates in \
+         the handler with `windlass::inbox`",
     )
 }

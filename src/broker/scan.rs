@@ -50,7 +50,7 @@ impl<'a> Visitor<'a> {
 
     /// Takes a message. Ignores it if no more are [wanted](Self::wanted).
     pub fn visit(&mut self, message: Message) {
-        self.visit_at(message, Key::Fixed("the broker cannot change this message in its place"));
+        self.visit_at(message, Key::Fixed("the broker cannot change this message in place"));
     }
 
     /// Takes a message with the key by which it can be changed.

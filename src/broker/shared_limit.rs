@@ -82,7 +82,9 @@ impl Broker {
 
 fn check(name: &str, calls: u32, period: Duration) -> Result<()> {
     let text = if !(1..=LONGEST_NAME).contains(&name.len()) || name.contains('\0') {
-        format!("the name is empty, too long, or has a NUL; use 1 to {LONGEST_NAME} bytes of text")
+        format!(
+            "the name is empty, too long, or contains a NUL character; use 1 to {LONGEST_NAME} bytes of text"
+        )
     } else if calls == 0 || period.is_zero() {
         format!(
             "limit {name:?} allows {calls} calls in {period:?}; use at least 1 call, and a period such as 1 s"

@@ -188,26 +188,28 @@ pub(crate) enum Remark {
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Paused => f.write_str("the queue is paused, so its workers take no jobs"),
-            Self::NewGroup(others) if others.is_empty() => {
-                f.write_str("this group has not read the queue yet; if the queue has consumers, choose their group")
-            }
+            Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
+            Self::NewGroup(others) if others.is_empty() => f.write_str(
+                "this consumer group has never read the queue; if the queue has consumers, specify their \
+                 group",
+            ),
             Self::NewGroup(others) => write!(
                 f,
-                "this group has not read the queue yet; choose the group of its consumers: {}",
+                "this consumer group has never read the queue; specify the group that its consumers use: {}",
                 others.join(", ")
             ),
             Self::Exhausted(count) => write!(
                 f,
-                "{count} further messages stay in the stream, because they have used up `max_deliver` or match no filter; \
-                 read them with `nats stream view`"
+                "{count} more messages remain in the stream but will not be delivered, because they reached \
+                 `max_deliver` or match no consumer's filter; read them with `nats stream view`"
             ),
             Self::Converting => f.write_str(
-                "a conversion is unfinished, so consumers get no messages; if none runs, repeat `windlass convert`",
+                "the queue is being converted, so consumers receive no messages; if the conversion was \
+                 interrupted, run `windlass convert` again",
             ),
             Self::NoStart => f.write_str(
-                "this group has no commit, so with `auto.offset.reset=latest` it skips all records until its first \
-                 consumer starts",
+                "this consumer group has no committed offset, so with `auto.offset.reset=latest` it will \
+                 skip all records published before its first consumer starts",
             ),
         }
     }

@@ -47,7 +47,8 @@ impl Compression {
             _ => return Ok(()),
         };
         Err(Error::new(ErrorKind::Invalid, "open").with_message(format!(
-            "this program cannot use `payload_compression={}`; turn on the feature `{feature}` of windlass",
+            "this build does not support `payload_compression={}`; enable the `{feature}` feature of \
+             windlass",
             self.name()
         )))
     }

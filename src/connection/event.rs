@@ -54,8 +54,8 @@ impl fmt::Display for ConnectionEvent {
         match self {
             Self::Connected { host } => write!(f, "connected to {host}"),
             Self::Lost { error } => write!(f, "lost the connection: {}", Chain(error)),
-            Self::Blocked { reason } => write!(f, "the broker accepts no messages: {reason}"),
-            Self::Unblocked => f.write_str("the broker accepts messages again"),
+            Self::Blocked { reason } => write!(f, "the broker has blocked publishing: {reason}"),
+            Self::Unblocked => f.write_str("the broker has unblocked publishing"),
         }
     }
 }

@@ -135,9 +135,13 @@ impl Settings {
                 if name.starts_with("TLS") || name.starts_with("SSL") {
                     let error =
                         Error::new(ErrorKind::Invalid, "read settings").with_context("variable", variable);
-                    return Err(error.with_message("unknown variable; see `Settings` for the names"));
+                    return Err(error
+                        .with_message("unknown environment variable; see `Settings` for the valid names"));
                 }
-                tracing::warn!(variable, "ignoring an unknown variable; see `Settings` for the names");
+                tracing::warn!(
+                    variable,
+                    "ignoring an unknown environment variable; see `Settings` for the valid names"
+                );
             }
         }
         Ok(self)

@@ -181,7 +181,10 @@ impl<R: Registry> Owners<R> {
         let has_warned = std::mem::replace(&mut sweeps.has_warned, removed.is_err());
         if let (Err(error), false) = (removed, has_warned) {
             let error = Chain(&error);
-            tracing::warn!(target: LOG, error = %Escaped(&error), "could not remove the exclusive queues of crashed processes");
+            tracing::warn!(
+                target: LOG, error = %Escaped(&error),
+                "failed to remove the exclusive queues left by crashed processes; retrying later"
+            );
         }
     }
 

@@ -50,7 +50,7 @@ use crate::source::{MessageSource, read_stats_with};
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     if !endpoint.url.hosts.is_empty() || !endpoint.url.path.is_empty() {
-        return Err(invalid("each memory broker is new, and has no name or host; write `memory:`"));
+        return Err(invalid("a memory broker URL cannot have a host or a path; write `memory:`"));
     }
     let like = endpoint.url.take("like");
     endpoint.url.refuse_unknown("Settings")?;
@@ -313,7 +313,7 @@ impl MemoryQueue {
     /// `Timeout` after 10 s of real time.
     pub async fn until(&self, mut condition: impl FnMut(&Self) -> bool) -> Result<()> {
         self.shared.is_watched.store(true, Ordering::SeqCst);
-        let explain = || format!("the condition is false; {} acked, {self:?}", self.acked());
+        let explain = || format!("the condition is still false; {} acked, {self:?}", self.acked());
         until(&self.shared.changed, || condition(self), explain).await
     }
 

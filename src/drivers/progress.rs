@@ -137,8 +137,9 @@ fn report_failure(queue: &str, state: &Mutex<State>, error: &Error) {
     if failures == FAILURES_TO_WARN {
         tracing::warn!(
             target: "windlass::source", queue = %Escaped(queue), error = %Escaped(Chain(error)),
-            "cannot record progress, so `windlass status` and the metrics miss this consumer; messages are not affected; \
-             check the progress table for locks and permissions"
+            "failed to record progress, so `windlass status` and the metrics omit this consumer's activity; \
+             messages are not affected; check the table `windlass.progress` (on SQLite, `windlass_progress`) \
+             for locks and permissions"
         );
     } else {
         tracing::debug!(

@@ -40,8 +40,8 @@ impl Retention {
         let fix = match feature {
             _ if self.is_unlimited() => return Ok(()),
             Some("memory" | "postgres" | "redis" | "sqlite") => return Ok(()),
-            Some("rabbitmq" | "amqp10") => "set it in the `Deployment` of the module `admin`",
-            Some("bullmq") => "give the jobs the option `removeOnFail`",
+            Some("rabbitmq" | "amqp10") => "set the limit in an `admin::Deployment`",
+            Some("bullmq") => "set the job option `removeOnFail`",
             Some("kafka") => "set `retention.ms` or `retention.bytes` on the dead-letter topic",
             Some("nats") => "set `max_age` or `max_msgs` on the dead-letter stream",
             Some("sqs") => "set `MessageRetentionPeriod` on the dead-letter queue",

@@ -50,7 +50,7 @@ pub(crate) fn refuse_expiration(operation: &'static str, message: &Message, caus
 
 /// Returns the error of a broker whose messages cannot expire.
 pub(crate) fn cannot_expire() -> Error {
-    unsupported("publish", "only RabbitMQ has an expiration for each message")
+    unsupported("publish", "only RabbitMQ supports per-message expiration")
 }
 
 fn unsupported(operation: &'static str, cause: &str) -> Error {

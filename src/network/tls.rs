@@ -58,7 +58,9 @@ pub(super) fn client_config(
     let mut roots = match verify {
         // A public authority signs a certificate for each owner of a domain.
         Verify::Ca if own.is_empty() => {
-            return Err(invalid("checking only the authority needs its certificate; set `tls_ca_file`"));
+            return Err(invalid(
+                "verifying only the CA (`tls_verify=ca`) requires its certificate; set `tls_ca_file`",
+            ));
         }
         Verify::Full if own.is_empty() || trust == Trust::FileAndSystem => SYSTEM.clone(),
         _ => RootCertStore::empty(),

@@ -9,8 +9,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::error::{Error, ErrorKind, Result};
 
-const ENCODE: &str = "percent-encode special characters in the login (`#` as `%23`, `/` as `%2F`, `?` as `%3F`), and \
-                      write `%40` for each `@` except the one before the host";
+const ENCODE: &str = "percent-encode special characters in the user name and password (`#` as `%23`, `/` as \
+                      `%2F`, `?` as `%3F`), and write `%40` for each `@` except the one before the host";
 
 /// The percent-decoded parts of `scheme://user:password@host-1,host-2:port/path?name=value`.
 #[derive(Clone, Default)]
@@ -161,9 +161,15 @@ impl Url {
     pub(crate) fn refuse_unknown(&self, page: &str) -> Result<()> {
         let Some((name, _)) = self.parameters.first() else { return Ok(()) };
         Err(invalid(match self.has_secret_parameter {
-            true => format!("a parameter is unknown; write `%26` for `&` in a password, or see `{page}`"),
+            true => format!(
+                "a URL parameter is unknown; if a password contains `&`, write it as `%26`; see `{page}` for \
+                 the valid names"
+            ),
             false => {
-                format!("the parameter `{}` is unknown; see `{page}` for the names", name.escape_debug())
+                format!(
+                    "the parameter `{}` is unknown; see `{page}` for the valid names",
+                    name.escape_debug()
+                )
             }
         }))
     }

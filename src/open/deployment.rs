@@ -64,12 +64,16 @@ impl Connector {
 async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Result<Option<Deploy>> {
     let Some(vhost) = virtual_host(&endpoint.url) else {
         let scheme = &endpoint.url.scheme;
-        tracing::warn!(target: "windlass::admin", scheme, "ignoring the deployment, which is only for RabbitMQ");
+        tracing::warn!(
+            target: "windlass::admin", scheme,
+            "ignoring the `Deployment`, because it applies only to RabbitMQ"
+        );
         return Ok(None);
     };
     let deployment = deployment.in_vhost(vhost).map_err(|own| {
         invalid(format!(
-            "the deployment has the virtual host {own:?}, and the URL has {vhost:?}; use the same in both"
+            "the deployment uses the virtual host {own:?}, but the URL uses {vhost:?}; use the same one in \
+             both"
         ))
     })?;
     deployment.check("open")?;

@@ -4,13 +4,14 @@
 
 use crate::network::url::{Host, split_scheme};
 
-const ADDRESS: &str = "an address needs the scheme of its broker before it, as in `amqp://host:port`, \
-    `postgres://host:port`, `redis://host:port`, `kafka://host:port` or `nats://host:port`";
-const EVENT_HUBS: &str = "this is a connection string of Event Hubs or Service Bus; for Event Hubs, write \
-    `kafka://$ConnectionString@host:9093?tls=true&group=name` with the host of its `Endpoint`, and put the whole string \
-    into the setting `password`; Service Bus is not supported";
-const KAFKA_LIST: &str =
-    "a list of Kafka brokers has only one scheme; write `kafka://host-1:port,host-2:port?group=name`";
+const ADDRESS: &str = "the address must start with the broker's scheme, as in `amqp://host:port`, \
+                       `postgres://host:port`, `redis://host:port`, `kafka://host:port` or \
+                       `nats://host:port`";
+const EVENT_HUBS: &str = "this is an Event Hubs or Service Bus connection string; for Event Hubs, write \
+                          `kafka://$ConnectionString@host:9093?tls=true&group=name` with the host from its \
+                          `Endpoint`, and set `password` to the whole string; Service Bus is not supported";
+const KAFKA_LIST: &str = "the scheme must appear only once in a list of Kafka brokers; write \
+                          `kafka://host-1:port,host-2:port?group=name`";
 const KAFKA_PLAIN: &str = "for a Kafka listener without TLS, write `kafka://host-1:port,host-2:port?group=name`, with \
     `user:password@` before the hosts if it needs a login";
 const KAFKA_SASL: &str = "for a Kafka listener with SASL and TLS, write \
@@ -19,7 +20,7 @@ const KAFKA_TLS: &str = "for a Kafka listener with TLS, write `kafka://host-1:po
     a client certificate, add `tls_ca_file`, `tls_certificate_file` and `tls_key_file`";
 const POSTGRES: &str = "this is a connection string of `name=value` pairs; for PostgreSQL, write \
     `postgres://user:password@host:port/database?sslmode=require`, and percent-encode the password";
-const POSTGRES_SCHEME: &str = "this is a PostgreSQL URL for another language; start it with `postgres://`";
+const POSTGRES_SCHEME: &str = "this PostgreSQL URL uses another client's scheme; start it with `postgres://`";
 const REDIS: &str = "this is a connection string for StackExchange.Redis; write `rediss://:password@host:port`, or \
     `redis://` if it lacks `ssl=True`, and percent-encode the password";
 const SQS: &str = "this names an SQS queue; open `sqs://region`, such as `sqs://us-east-1`, and use the queue's URL or \

@@ -50,7 +50,7 @@ pub fn register_scheme<F: Future<Output = Result<Broker>> + Send + 'static>(
     let scheme = scheme.to_ascii_lowercase();
     if let Some(fault) = malformation(&scheme) {
         return refuse(format!(
-            "{fault}; use a letter and then letters, digits, `+`, `-` or `.`, without `://`"
+            "{fault}; start with a letter, use only letters, digits, `+`, `-` and `.`, and omit `://`"
         ));
     }
     if feature(&scheme).is_some() && scheme != "sqlite" {

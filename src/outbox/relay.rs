@@ -105,7 +105,7 @@ impl Handler<Bytes> for Relay {
         if self.failures.admit(context.clock().now()).is_some() {
             tracing::warn!(
                 target: LOG, queue, id = stored.id(), error = %Escaped(Chain(&error)),
-                "a message could not be published, and stays in the outbox for a retry"
+                "failed to publish a message from the outbox; it stays there and will be retried"
             );
         }
         Err(HandlerError::failed(error))

@@ -58,7 +58,7 @@ async fn a_url_whose_feature_is_off_names_the_feature() {
         }
         let urls = url.trim_end_matches(|c| c != '/' && c != ':');
         let error = windlass::open(url).await.unwrap_err().to_string();
-        let expected = format!("cannot open `{urls}` URLs; turn on the feature `{feature}` of windlass");
+        let expected = format!("does not support `{urls}` URLs; enable the `{feature}` feature of windlass");
         assert!(error.ends_with(&expected), "{error}");
     }
 }
@@ -192,5 +192,5 @@ async fn another_broker_than_rabbitmq_ignores_a_deployment_with_a_warning() {
         connector.admin(Admin::new("unused", "", ""), Deployment::default()).connect().await.unwrap();
     broker.create_queues(["orders"]).await.unwrap();
     assert_eq!(broker.stats("orders").await.unwrap().ready, 0);
-    assert!(logs.text().contains("WARN message=ignoring the deployment"), "{}", logs.text());
+    assert!(logs.text().contains("WARN message=ignoring the `Deployment`"), "{}", logs.text());
 }

@@ -18,7 +18,7 @@ async fn an_algorithm_works_or_names_its_feature() {
     ] {
         use windlass::codec::{Codec, Decompress, Raw};
 
-        let fix = format!("turn on the feature `{feature}`");
+        let fix = format!("enable the `{feature}` feature");
         let refusal = windlass::open(&format!("memory:?payload_compression={name}")).await.err();
         assert_eq!(refusal.map(|error| error.to_string().contains(&fix)), (!is_on).then_some(true), "{name}");
         let error = Decompress::new(Raw).decode(&windlass::Message::new("?").with_content_encoding(name));

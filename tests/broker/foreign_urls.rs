@@ -42,7 +42,7 @@ async fn the_error_shows_the_url_to_write_without_the_login() {
     let event_hubs = "`kafka://$ConnectionString@host:9093?tls=true&group=name`";
     let redis = "`rediss://:password@host:port`";
     let postgres = "`postgres://user:password@host:port/database?sslmode=require`";
-    let address = "needs the scheme of its broker";
+    let address = "must start with the broker's scheme";
     for (text, form) in [
         ("https://sqs.us-east-1.amazonaws.com/123456789012/orders", sqs),
         ("http://r00t:s3cr3t@localhost:4566/000000000000/orders.fifo", sqs),
@@ -110,7 +110,7 @@ async fn a_url_with_commas_and_pairs_reaches_its_driver() {
 async fn a_connection_string_in_the_setting_for_the_host_is_refused() {
     let mut settings = Settings::new("memory:");
     settings.host = Some("cache:6380,password=s3cr3t,ssl=True".into());
-    assert!(refusal(settings).await.contains("`host` has a connection string"));
+    assert!(refusal(settings).await.contains("`host` contains a connection string"));
 }
 
 #[cfg(all(feature = "postgres", feature = "rabbitmq", feature = "redis"))]

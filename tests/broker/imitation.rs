@@ -98,8 +98,12 @@ async fn names_that_the_broker_refuses_are_refused() {
     }
     let memory = like("sqs");
     memory.queue("eu.orders");
-    assert_error(memory.broker().source("eu.orders").await, ErrorKind::Invalid, "no queue of SQS");
-    assert_error(memory.broker().publish("eu.orders", "").await, ErrorKind::Invalid, "no queue of SQS");
+    assert_error(memory.broker().source("eu.orders").await, ErrorKind::Invalid, "invalid SQS queue name");
+    assert_error(
+        memory.broker().publish("eu.orders", "").await,
+        ErrorKind::Invalid,
+        "invalid SQS queue name",
+    );
     memory.queue("arn:aws:sqs:eu-west-1:7:orders.fifo");
     memory.broker().source("arn:aws:sqs:eu-west-1:7:orders.fifo").await.unwrap();
 }

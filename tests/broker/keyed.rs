@@ -12,16 +12,16 @@ keyed_tests!(async { MemoryBroker::new().broker() });
 #[tokio::test]
 async fn each_refusal_names_its_fix() {
     let refusals = [
-        ("rabbitmq", "orders", 2, Unsupported, "a limit of 1"),
+        ("rabbitmq", "orders", 2, Unsupported, "set `max_per_key` to 1"),
         ("amqp10", "orders", 1, Unsupported, "`amqp://`"),
         ("nats", "orders", 1, Unsupported, "PostgreSQL"),
         ("bullmq", "orders", 1, Unsupported, "PostgreSQL"),
         ("sqs", "orders", 1, Unsupported, "`.fifo`"),
-        ("sqs", "orders.fifo", 2, Unsupported, "a limit of 1"),
-        ("kafka", "orders", 2, Unsupported, "a limit of 1"),
-        ("redis", "orders", 0, Invalid, "use 1 for order"),
+        ("sqs", "orders.fifo", 2, Unsupported, "set `max_per_key` to 1"),
+        ("kafka", "orders", 2, Unsupported, "set `max_per_key` to 1"),
+        ("redis", "orders", 0, Invalid, "use 1 for ordering"),
         ("redis", "orders", usize::MAX, Invalid, "up to 10000"),
-        ("redis", "orders.dlq", 1, Invalid, "name its queue"),
+        ("redis", "orders.dlq", 1, Invalid, "name of the original queue"),
     ];
     for (like, queue, limit, kind, fix) in refusals {
         let broker = MemoryBroker::new().like(like).unwrap().broker();

@@ -83,7 +83,7 @@ async fn the_driver_uses_the_credentials_and_the_observer_of_the_connector() {
     let lost = "lost the connection: read: failed: [hidden] expired";
     assert_eq!(
         *events.lock().unwrap(),
-        ["connected to host:1", "the broker accepts no messages: full", lost]
+        ["connected to host:1", "the broker has blocked publishing: full", lost]
     );
     assert!(logs.text().contains(&format!("WARN message=observed: {lost}")), "{}", logs.text());
 }
@@ -110,7 +110,7 @@ fn a_malformed_scheme_is_refused_with_the_fix() {
         ("café", "has 'é' after `caf`"),
         ("jobs://me:secret@host", "has ':' after `jobs`"),
     ] {
-        let fix = "use a letter and then letters, digits, `+`, `-` or `.`, without `://`";
+        let fix = "start with a letter, use only letters, digits, `+`, `-` and `.`, and omit `://`";
         assert_eq!(refusal(scheme), format!("the scheme {fault}; {fix}"));
     }
 }

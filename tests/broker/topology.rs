@@ -136,6 +136,14 @@ async fn a_misspelled_queue_type_is_refused() {
 #[tokio::test]
 async fn the_error_for_the_default_exchange_names_the_right_call() {
     let broker = MemoryBroker::new().broker();
-    assert_fails(broker.publish_to("", "jobs", "{}").await, ErrorKind::Invalid, "`publish` to the queue");
-    assert_fails(broker.broadcast_to("", "jobs", "{}").await, ErrorKind::Invalid, "`publish` to the queue");
+    assert_fails(
+        broker.publish_to("", "jobs", "{}").await,
+        ErrorKind::Invalid,
+        "`publish` directly to the queue",
+    );
+    assert_fails(
+        broker.broadcast_to("", "jobs", "{}").await,
+        ErrorKind::Invalid,
+        "`publish` directly to the queue",
+    );
 }

@@ -227,7 +227,7 @@ pub async fn invalid_keys_and_windows_are_refused_with_the_fix(broker: &Broker) 
     for (once, fix) in [
         (trial.key(""), "use 1 to 1024 bytes"),
         (trial.key(&"k".repeat(1_025)), "use 1 to 1024 bytes"),
-        (trial.key("a\0b"), "contains NUL"),
+        (trial.key("a\0b"), "contains a NUL"),
         (Once::new("a", Duration::ZERO), "use 1 ms to 30 years"),
         (Once::new("a", Duration::from_micros(999)), "use 1 ms to 30 years"),
         (Once::new("a", Duration::MAX), "use 1 ms to 30 years"),

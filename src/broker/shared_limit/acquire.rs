@@ -98,7 +98,7 @@ impl SharedLimit {
         if let Some(hindrance @ Hindrance::Rival { since, .. }) = slots.hindrance(now)
             && now.saturating_duration_since(since) >= WARN_AFTER
         {
-            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` makes no progress: {}", Escaped(&hindrance));
+            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&hindrance));
         }
     }
 }

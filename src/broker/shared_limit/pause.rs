@@ -40,7 +40,8 @@ impl SharedLimit {
         if duration > LONGEST_PAUSE {
             limited_warn!(
                 self.0.long_pauses, self.0.store.clock().now(), target: LOG, limit = %Escaped(name), requested = ?duration,
-                "the pause of the shared limit is shortened to 24 hours; `resume` ends it sooner"
+                "the requested pause exceeds the maximum, so the shared limit is paused for 24 hours; use \
+                 `resume` to end the pause sooner"
             );
         }
         let length = duration.min(LONGEST_PAUSE).as_micros().try_into().unwrap_or(i64::MAX);

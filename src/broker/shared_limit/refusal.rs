@@ -92,8 +92,9 @@ impl fmt::Display for Hindrance {
             }
             Self::Rival { limit, interval, .. } => write!(
                 f,
-                "another user of the shared limit {limit:?} has a higher rate, one call every {interval:.1?}, and leaves no \
-                 calls for this one; give all users of that name the same rate, or use another name"
+                "another client uses the shared limit {limit:?} at a higher rate (one call every \
+                 {interval:.1?}) and takes all of its calls; set the same rate everywhere, or use a \
+                 different limit name"
             ),
         }
     }

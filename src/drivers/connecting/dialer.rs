@@ -145,7 +145,7 @@ impl Dialer {
 
 /// Returns one error with the reason of each host.
 pub(crate) fn combine(errors: &[(&Address, Error)]) -> Error {
-    let Some((_, first)) = errors.first() else { return invalid("there is no host; name at least one") };
+    let Some((_, first)) = errors.first() else { return invalid("no host is set; specify at least one") };
     let explain = |(host, error): &(&Address, Error)| match (error.source(), error.message()) {
         (Some(cause), Some(text)) => format!("{host}: {}; {text}", Chain(cause)),
         (Some(cause), None) => format!("{host}: {}", Chain(cause)),

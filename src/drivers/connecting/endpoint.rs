@@ -96,7 +96,8 @@ impl Endpoint {
             return Ok(Credentials { user, password: of_file.or_else(|| self.url.password.clone()) });
         };
         let login = within(&SystemClock, CREDENTIALS_LIMIT, credentials()).await.ok_or_else(|| {
-            Error::new(ErrorKind::Timeout, "connect").with_message("the credentials function took over 10 s")
+            Error::new(ErrorKind::Timeout, "connect")
+                .with_message("the credentials function did not return within 10 s")
         })??;
         Ok(Credentials { user: login.user.or(user), ..login })
     }
@@ -119,8 +120,8 @@ fn override_hosts(hosts: &mut Vec<Host>, list: Option<&str>, port: Option<u16>) 
         // The errors of a connection name its hosts, and one of the pairs can be a password.
         if list.split(',').any(|host| host.contains('=') && !host.trim().starts_with('/')) {
             return Err(invalid(
-                "the setting `host` has a connection string; write only `name:port` there, and use the settings `user`, \
-                 `password` and `tls` for the rest",
+                "the setting `host` contains a connection string; write only `name:port` there, and use the \
+                 settings `user`, `password` and `tls` for the rest",
             ));
         }
         let port = port.or(hosts.first().and_then(|host| host.port));
@@ -136,7 +137,8 @@ fn override_hosts(hosts: &mut Vec<Host>, list: Option<&str>, port: Option<u16>) 
 /// Reads a password. The error lacks the path, which could be the password itself, set by mistake.
 pub(crate) fn read_password(file: &Path) -> Result<String> {
     let text = std::fs::read_to_string(file);
-    let text = text.map_err(|error| invalid("cannot read the file of `password_file`").with_source(error))?;
+    let text =
+        text.map_err(|error| invalid("cannot read the file set in `password_file`").with_source(error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 

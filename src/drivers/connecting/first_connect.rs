@@ -37,7 +37,10 @@ impl FirstConnect {
                 // About once a minute.
                 if attempt.is_multiple_of(30) {
                     let error = Chain(&last_error);
-                    tracing::warn!(target: "windlass::broker::connect", error = %Escaped(&error), "cannot connect; trying again");
+                    tracing::warn!(
+                        target: "windlass::broker::connect", error = %Escaped(&error),
+                        "cannot connect to the broker; retrying"
+                    );
                 }
                 attempt = attempt.saturating_add(1);
                 SystemClock.sleep(PAUSES.delay(attempt, 0)).await;

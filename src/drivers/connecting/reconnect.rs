@@ -81,9 +81,8 @@ impl<L: Link> Reconnecting<L> {
         match ended {
             Some(result) => result.map_err(|error| self.dialer.reconsider(error)),
             None if matches!(*self.lock(), State::Closed) => Err(Error::new(ErrorKind::Closed, "connect")),
-            None => {
-                Err(Error::new(ErrorKind::Other, "connect").with_message("the task panicked or was stopped"))
-            }
+            None => Err(Error::new(ErrorKind::Other, "connect")
+                .with_message("the connection task panicked or was cancelled")),
         }
     }
 

@@ -174,7 +174,7 @@ impl BrokerFacts {
         check_new_name: amqp::check_new_name,
         check_key: amqp::check_key,
         check_size: |message| {
-            let fix = "send less, because no setting of RabbitMQ allows more";
+            let fix = "send a smaller message, because RabbitMQ cannot be configured to allow more";
             check_size("publish", message.body().len(), 512 << 20, fix)
         },
         returning: Returning::OVERTAKING,
@@ -239,7 +239,7 @@ impl BrokerFacts {
         lease: USUAL_LEASE,
         check_window: |_, _| Ok(()),
         check_size: |message| {
-            let fix = "send less, because no setting of PostgreSQL allows more";
+            let fix = "send a smaller message, because PostgreSQL cannot be configured to allow more";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
         keying: Keying::Stored,
@@ -252,7 +252,7 @@ impl BrokerFacts {
         system: "sqlite",
         feature: "sqlite",
         check_size: |message| {
-            let fix = "send less, because SQLite has no larger rows";
+            let fix = "send a smaller message, because SQLite does not support larger rows";
             // A row has at most 1,000,000,000 bytes, and needs room for the headers of a dead letter.
             check_size("publish", message.size(), 999_000_000, fix)
         },
@@ -267,7 +267,7 @@ impl BrokerFacts {
         lease: USUAL_LEASE,
         check_window: |_, _| Ok(()),
         check_size: |message| {
-            let fix = "send less, because a stream has no larger entries";
+            let fix = "send a smaller message, because Redis does not support larger stream entries";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
         returning: Returning { requeues_at_end: true, ..Returning::USUAL },
@@ -365,7 +365,8 @@ impl BrokerFacts {
     /// Refuses a topology if the broker has no `declare`, or cannot use one of its names.
     pub(crate) fn check_topology(&self, topology: &Topology) -> Result<()> {
         if !self.has_topologies {
-            let text = "a topology needs RabbitMQ with an `amqp://` URL; otherwise, use `create_queue`";
+            let text =
+                "topologies require RabbitMQ with an `amqp://` URL; on other brokers, use `create_queue`";
             return Err(Error::new(ErrorKind::Unsupported, DECLARE).with_message(text));
         }
         topology.names().try_for_each(|name| (self.check_name)(DECLARE, name))

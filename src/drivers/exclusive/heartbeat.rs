@@ -84,7 +84,10 @@ impl<R: Registry> Heartbeat<R> {
             if let (Err(error), false) = (&refreshed, has_failed) {
                 let (term, error) = (self.current(), Chain(error));
                 let queue = term.ownership.name();
-                tracing::warn!(target: LOG, queue, error = %Escaped(&error), "could not keep the exclusive queue; trying again");
+                tracing::warn!(
+                    target: LOG, queue, error = %Escaped(&error),
+                    "failed to renew the lease on the exclusive queue; retrying"
+                );
             }
             has_failed = refreshed.is_err();
             if !has_failed {
@@ -143,12 +146,12 @@ impl<R: Registry> Heartbeat<R> {
         }
         let ownership = self.current().ownership;
         if !self.extend(ownership.operation(), registry.acquire(&ownership)).await.map_err(transient)? {
-            let text = "this source has lost its exclusive queue, and another queue has the name now; the source \
-                        continues when that queue is gone";
+            let text = "this source lost its exclusive queue, and another queue now has the same name; the \
+                        source will resume when that queue is deleted";
             let error = Error::new(ErrorKind::AlreadyClaimed, "receive").with_message(text);
             return Err(transient(error.with_context("queue", &ownership.queue)));
         }
-        tracing::info!(target: LOG, queue = ownership.name(), "created the exclusive queue again");
+        tracing::info!(target: LOG, queue = ownership.name(), "recreated the exclusive queue");
         Ok(self.current())
     }
 
@@ -170,8 +173,8 @@ impl<R: Registry> Heartbeat<R> {
         tracing::warn!(
             target: LOG,
             queue = ownership.name(),
-            "the exclusive queue was deleted, or its lease has ended, so this source has missed messages; if this \
-             process or its connection can stall for that long, raise `lease_ms`"
+            "the exclusive queue was deleted or its lease expired, so this source has missed messages; if \
+             this process or its connection can stall for longer than the lease, raise `lease_ms`"
         );
         let ownership = Arc::new(Ownership { owner: random(), ..ownership.clone() });
         self.term
@@ -196,7 +199,10 @@ impl<R: Registry> Heartbeat<R> {
         if let Err(error) = self.release().await {
             let (term, error) = (self.current(), Chain(&error));
             let queue = term.ownership.name();
-            tracing::warn!(target: LOG, queue, error = %Escaped(&error), "could not delete the exclusive queue; it ends with its lease");
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(&error),
+                "failed to delete the exclusive queue; it will be removed after its lease expires"
+            );
         }
     }
 }

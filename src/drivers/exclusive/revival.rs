@@ -38,7 +38,7 @@ pub(crate) fn warn_of_revival(ownership: &Ownership) {
     tracing::warn!(
         target: LOG,
         queue = ownership.name(),
-        "the lease of the exclusive queue had ended, after a stall or a clock jump; this source keeps the queue, but may \
-         have missed messages in between; if that happens often, raise `lease_ms`"
+        "the lease on the exclusive queue expired after a stall or a clock jump, so this source may have \
+         missed messages; it still owns the queue; if this happens often, raise `lease_ms`"
     );
 }

@@ -24,7 +24,8 @@ pub(super) fn view(
     (facts.check_group)(operation, group)?;
     if store.queue(view.queue)?.is_own && facts.groups == Groups::Existing && group != DEFAULT_GROUP {
         let text = format!(
-            "queue {:?} is from `create_queue`, so it has no group {group:?} on NATS; remove the option `group`",
+            "queue {:?} was created by `create_queue`, so on NATS it does not support the consumer group \
+             {group:?}; remove the option `group`",
             view.queue
         );
         return Err(Error::new(ErrorKind::NotFound, operation).with_message(text));
@@ -39,8 +40,10 @@ pub(super) fn source(store: &mut Store, name: &str, connection: u64) -> Result<(
         return Err(taken("open", name));
     }
     if queue.spec().is_some_and(|spec| spec.kind() == Some("stream")) {
-        let text =
-            format!("queue {name:?} is a stream, which cannot retry or dead-letter; use a quorum queue");
+        let text = format!(
+            "queue {name:?} is a stream, which does not support retries or dead-lettering; use a quorum \
+             queue"
+        );
         return Err(Error::new(ErrorKind::Unsupported, "open").with_message(text));
     }
     Ok(())
@@ -54,8 +57,8 @@ pub(super) fn join_group(store: &mut Store, view: View<'_>) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "group {first:?} reads queue {:?}, and the memory broker cannot give its messages to {group:?}, too; test each \
-         group on its own `MemoryBroker`",
+        "consumer group {first:?} already reads queue {:?}, and the memory broker does not support a second \
+         group ({group:?}); test each group on its own `MemoryBroker`",
         view.queue
     );
     Err(Error::new(ErrorKind::Unsupported, "open").with_message(text))
@@ -65,7 +68,10 @@ pub(super) fn join_group(store: &mut Store, view: View<'_>) -> Result<()> {
 pub(super) fn destination(facts: &BrokerFacts, queue: &str) -> Result<()> {
     (facts.check_name)("publish", queue)?;
     let Some(origin) = origin_of(queue).filter(|_| !facts.has_dead_letter_queues) else { return Ok(()) };
-    let text = format!("{queue:?} stands for the failed jobs of {origin:?}; publish to that queue");
+    let text = format!(
+        "cannot publish to {queue:?}, which refers to the failed jobs of {origin:?}; publish to {origin:?} \
+         instead"
+    );
     Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text))
 }
 
@@ -75,7 +81,9 @@ pub(super) fn subject(store: &mut Store, stream: &str, subject: &str) -> Result<
     if store.queue(stream).is_ok_and(|queue| !queue.is_own || subject == own) {
         return Ok(());
     }
-    let text =
-        format!("stream {stream:?} does not take the subject {subject:?}; check its name and its subjects");
+    let text = format!(
+        "stream {stream:?} does not exist or does not capture the subject {subject:?}; check the stream's \
+         name and subjects"
+    );
     Err(Error::new(ErrorKind::NotFound, "publish").with_message(text))
 }

@@ -54,8 +54,8 @@ impl DeadLetterPlan {
         if !self.is_native || self.is_chosen || store.queue(&self.queue).is_ok() {
             return Ok(());
         }
-        let text = "the arguments of the queue do not name a dead-letter queue; set `dead_letter_queue` to the queue that \
-                    receives its dead letters";
+        let text = "the queue's arguments do not name a dead-letter queue; set `dead_letter_queue` to the \
+                    queue that receives its dead letters";
         Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
     }
 
@@ -71,8 +71,8 @@ impl DeadLetterPlan {
                 tracing::warn!(
                     target: "windlass::memory",
                     queue = origin,
-                    "the dead-letter exchange did not take a message, so copies go to {:?}; check the exchange, \
-                     its bindings, and the option `dead_letter_queue`",
+                    "the dead-letter exchange did not route a message, so dead letters are published \
+                     directly to {:?}; check the exchange, its bindings, and the option `dead_letter_queue`",
                     self.queue
                 );
             });

@@ -25,8 +25,8 @@ pub(super) fn check_type(spec: &ExchangeSpec) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{spec} has the type {:?}, which the memory broker cannot route; use `direct`, `fanout`, `topic` or `headers` in \
-         this test, or run it on RabbitMQ",
+        "{spec} has the type {:?}, which the memory broker does not support; use `direct`, `fanout`, `topic` \
+         or `headers`, or run this test on RabbitMQ",
         spec.kind
     );
     Err(Error::new(ErrorKind::Unsupported, DECLARE).with_message(text))

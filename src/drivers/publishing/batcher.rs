@@ -215,7 +215,8 @@ fn fail(replies: impl IntoIterator<Item = Reply>, error: &Error) {
 }
 
 fn stopped() -> Error {
-    Error::new(ErrorKind::Disconnected, "publish").with_message("the task that sends messages was stopped")
+    Error::new(ErrorKind::Disconnected, "publish")
+        .with_message("the background task that publishes messages has stopped")
 }
 
 /// A caller whose message may be in the backlog.

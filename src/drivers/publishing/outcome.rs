@@ -31,10 +31,12 @@ pub(super) fn until<F: Future + Unpin>(end: Instant, mut work: F) -> impl Future
 }
 
 pub(super) fn not_answered() -> Error {
-    Error::new(ErrorKind::Unconfirmed, "publish").with_message("the broker did not answer in time")
+    Error::new(ErrorKind::Unconfirmed, "publish")
+        .with_message("timed out waiting for the broker to confirm the message")
 }
 
 pub(super) fn not_sent() -> Error {
-    let text = "not sent in time; the broker does not answer, or accepts no messages";
+    let text = "the message was not sent before the timeout; the broker is not responding, or is not \
+                accepting messages";
     Error::new(ErrorKind::Disconnected, "publish").with_message(text)
 }

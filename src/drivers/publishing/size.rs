@@ -13,6 +13,6 @@ pub(crate) fn check_size(operation: &'static str, size: usize, limit: usize, fix
         return Ok(());
     }
     let text =
-        format!("the message is too large: it needs {size} bytes, and at most {limit} are allowed; {fix}");
+        format!("the message is too large: its size of {size} bytes exceeds the limit of {limit}; {fix}");
     Err(Error::new(ErrorKind::Refused, operation).with_message(text).with_transient(false))
 }

@@ -92,8 +92,9 @@ impl Trimmer {
         if !is_dead_letter_queue(dead_letters) && !dead_letters.contains(".dlq@") {
             tracing::warn!(
                 target: LOG, queue = dead_letters,
-                "the limits for dead letters do not apply to this queue, because it may have other messages; choose a \
-                 name that ends with `.dlq`",
+                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored for this queue, \
+                 because it may also hold other messages; use a dead-letter queue whose name ends with \
+                 `.dlq`",
             );
             return Self::default();
         }
@@ -118,7 +119,11 @@ impl Trimmer {
         let Some(task) = self.task.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         // After the time limit, the next source of the queue deletes the rest.
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
-            tracing::warn!(target: LOG, error = %Escaped(&error), "the task that applies the limits for dead letters has failed");
+            tracing::warn!(
+                target: LOG, error = %Escaped(&error),
+                "the background task that deletes old dead letters has failed; the next source for this \
+                 queue will delete the rest"
+            );
         }
     }
 }
@@ -200,7 +205,8 @@ impl Report {
             Trimmed { too_old, too_many: 0 } => format!("{too_old} older than `dead_letter_max_age_days`"),
             Trimmed { too_old: 0, too_many } => format!("{too_many} beyond `dead_letter_max_messages`"),
             Trimmed { too_old, too_many } => format!(
-                "{too_old} older than `dead_letter_max_age_days`, and {too_many} beyond `dead_letter_max_messages`"
+                "{too_old} older than `dead_letter_max_age_days`, and {too_many} beyond \
+                 `dead_letter_max_messages`"
             ),
         };
         tracing::warn!(
@@ -214,7 +220,7 @@ impl Report {
         if is_due(&mut self.next_failure) {
             tracing::warn!(
                 target: LOG, queue = self.queue, error = %Escaped(Chain(error)),
-                "cannot apply the limits for dead letters, so they stay until a later try succeeds"
+                "failed to delete the dead letters that exceed the retention limits; retrying"
             );
         }
     }

@@ -26,13 +26,13 @@ pub(crate) fn explain(error: &(dyn StdError + 'static)) -> Option<Error> {
             "set `tls_server_name` to the name in the certificate, or turn off the check with `tls_verify=none`"
         }
         rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
-            "renew the certificate of the server, or turn off the check with `tls_verify=none`"
+            "renew the server's certificate, or turn off the check with `tls_verify=none`"
         }
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) if SYSTEM.is_empty() => {
             &format!("{}set `tls_ca_file` if the server has a private CA", trust_store_fix())
         }
         rustls::Error::InvalidCertificate(_) => {
-            "set `tls_ca_file` to the certificate of the server or of its authority, or turn off the check with \
+            "set `tls_ca_file` to the server's certificate or its CA certificate, or turn off the check with \
              `tls_verify=none`"
         }
         rustls::Error::AlertReceived(
@@ -42,6 +42,6 @@ pub(crate) fn explain(error: &(dyn StdError + 'static)) -> Option<Error> {
         ) => "set `tls_certificate_file` and `tls_key_file` to a certificate that the server accepts",
         _ => "check that the server uses TLS 1.2 or later on this port",
     };
-    let text = format!("cannot encrypt the connection: {cause}; {fix}");
+    let text = format!("the TLS handshake failed: {cause}; {fix}");
     Some(Error::new(ErrorKind::Disconnected, "connect").with_message(text).with_transient(false))
 }

@@ -34,7 +34,7 @@ impl Encryption {
         let identity = match (&tls.certificate_file, &tls.key_file) {
             (None, None) => None,
             (Some(certificate), Some(file)) => Some((certificates(certificate)?, key(file)?)),
-            _ => return Err(invalid("set both the certificate file and the key file, or none of them")),
+            _ => return Err(invalid("set both `tls_certificate_file` and `tls_key_file`, or neither")),
         };
         let config = client_config(versions, own, trust, tls.verify.unwrap_or_default(), identity)?;
         Ok(Self {
@@ -50,7 +50,8 @@ impl Encryption {
         let name = self.server_name.as_deref().unwrap_or(host);
         ServerName::try_from(name.to_owned()).map_err(|_| {
             invalid(format!(
-                "no certificate can have the name `{}`; set `tls_server_name`",
+                "`{}` is not a valid TLS server name; set `tls_server_name` to the name in the server's \
+                 certificate",
                 name.escape_debug()
             ))
         })
@@ -59,18 +60,20 @@ impl Encryption {
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
     certificates_in(&read(file)?)
-        .ok_or_else(|| invalid(format!("`{}` holds no certificates in PEM format", file.display())))
+        .ok_or_else(|| invalid(format!("`{}` contains no certificates in PEM format", file.display())))
 }
 
 fn key(file: &Path) -> Result<PrivateKeyDer<'static>> {
     key_in(&read(file)?).ok_or_else(|| {
-        invalid(format!("`{}` holds no private key in PEM format, or an encrypted one", file.display()))
+        invalid(format!("`{}` contains no unencrypted private key in PEM format", file.display()))
     })
 }
 
 fn read(file: &Path) -> Result<Vec<u8>> {
     if file.to_string_lossy().contains("-----BEGIN") {
-        return Err(invalid("a setting has the content of a PEM file; set the path of the file instead"));
+        return Err(invalid(
+            "a TLS file setting contains PEM data instead of a path; set it to the path of the file",
+        ));
     }
     std::fs::read(file)
         .map_err(|error| invalid(format!("cannot read `{}`", file.display())).with_source(error))

@@ -35,7 +35,10 @@ pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     if name.is_ascii() || origin_of(name).unwrap_or(name).len() <= LONGEST_UNICODE {
         return Ok(());
     }
-    let text = format!("the name has {} bytes; use at most {LONGEST_UNICODE} if it is not ASCII", name.len());
+    let text = format!(
+        "the name has {} bytes; a name with non-ASCII characters can have at most {LONGEST_UNICODE}",
+        name.len()
+    );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
 }
 

@@ -18,7 +18,6 @@ pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     else {
         return Ok(());
     };
-    let text =
-        format!("no topic can have the name {topic:?}; use 1 to 249 letters, digits, `.`, `_` and `-`");
+    let text = format!("invalid topic name {topic:?}; use 1 to 249 letters, digits, `.`, `_` and `-`");
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }

@@ -23,16 +23,20 @@ impl Keying {
     pub(crate) fn check(self, operation: &'static str, queue: &str, max_per_key: u32) -> Result<()> {
         let text = match self {
             Self::Groups if !sqs::is_fifo(queue) => {
-                "a standard SQS queue keeps no order; use a FIFO queue, whose name ends with `.fifo`"
+                "a standard SQS queue does not guarantee ordering; use a FIFO queue, whose name ends with \
+                 `.fifo`"
             }
             Self::Partitions | Self::Groups | Self::SingleConsumer if max_per_key > 1 => {
-                "this broker runs one message of a key at a time; use a limit of 1, or PostgreSQL, SQLite or Redis"
+                "this broker supports only one message per key at a time; set `max_per_key` to 1, or use \
+                 PostgreSQL, SQLite or Redis"
             }
             Self::Stored | Self::Partitions | Self::Groups | Self::SingleConsumer => return Ok(()),
-            Self::OtherProtocol => "RabbitMQ has no keyed queues over AMQP 1.0; connect with `amqp://`",
+            Self::OtherProtocol => {
+                "keyed queues on RabbitMQ are not supported over AMQP 1.0; connect with `amqp://`"
+            }
             Self::None => {
-                "this broker has no keyed queues; run one process with `ordered_by`, or use PostgreSQL, SQLite, Redis, \
-                 Kafka, RabbitMQ or an SQS FIFO queue"
+                "this broker does not support keyed queues; run a single process with `ordered_by`, or use \
+                 PostgreSQL, SQLite, Redis, Kafka, RabbitMQ or an SQS FIFO queue"
             }
         };
         Err(unsupported(operation, text).with_context("queue", queue))
@@ -43,14 +47,15 @@ impl Keying {
         self.check(OPERATION, queue, max_per_key.unwrap_or(1))?;
         let text = match self {
             Self::Partitions => {
-                "each Kafka topic already has keys; consume it with or without `ordered_by_key`"
+                "a Kafka topic is always keyed, so it needs no conversion; consume it with or without \
+                 `ordered_by_key`"
             }
             Self::Groups => {
                 "an SQS FIFO queue is always keyed; for a plain queue, move its messages to a standard one"
             }
             Self::SingleConsumer => {
-                "RabbitMQ cannot change the settings of a queue; create one with a new name, and bring the backlog there \
-                 with `windlass move`"
+                "RabbitMQ cannot convert an existing queue; create one with a new name, and transfer the \
+                 backlog with `windlass move`"
             }
             _ => return Ok(()),
         };
@@ -58,8 +63,8 @@ impl Keying {
     }
 
     pub(crate) fn check_shared_limit(self, operation: &'static str) -> Result<()> {
-        let text = "this broker cannot store a rate limit; open the limit on PostgreSQL, SQLite or Redis, and pass it to \
-                    the consumers of any broker";
+        let text = "this broker cannot store a shared rate limit; open the limit on PostgreSQL, SQLite or \
+                    Redis, and then use it with consumers of any broker";
         if self == Self::Stored { Ok(()) } else { Err(unsupported(operation, text)) }
     }
 }

@@ -5,10 +5,10 @@ use crate::broker::{Emptying, LiveFacts, RetryPlace};
 pub(super) const TABLES: LiveFacts = LiveFacts { has_dead_letters_in_place: true, ..LiveFacts::ALL };
 
 pub(super) const REDIS: LiveFacts =
-    LiveFacts { deletion_caveat: Some("this deletes the stream for all its groups"), ..TABLES };
+    LiveFacts { deletion_caveat: Some("this deletes the stream for all of its consumer groups"), ..TABLES };
 
 pub(super) const BULLMQ: LiveFacts = LiveFacts {
-    removal_caveat: Some("in a flow, a parent no longer waits for a deleted child"),
+    removal_caveat: Some("if a deleted job is part of a flow, its parent job will stop waiting for it"),
     deletion_caveat: Some("this also deletes the completed jobs and the job schedulers"),
     ..LiveFacts::ALL
 };
@@ -17,15 +17,16 @@ pub(super) const NATS: LiveFacts = LiveFacts { retries: RetryPlace::InFlight, ..
 
 pub(super) const RABBITMQ: LiveFacts = LiveFacts {
     no_listing: Some(
-        "RabbitMQ shows a message only by delivering it, which holds up consumers and can change the order; count the \
-         queue instead",
+        "RabbitMQ cannot show a message without delivering it, which delays consumers and can reorder the \
+         queue; count the messages instead",
     ),
     no_changes: Some(
-        "RabbitMQ cannot change a single waiting message; empty the queue, or move its messages",
+        "RabbitMQ cannot change or delete individual messages in a queue; empty the queue, or move its \
+         messages",
     ),
     emptying: Emptying::AtOnce {
         takes_all: false,
-        caveat: "messages that arrive before the confirmation are deleted, too",
+        caveat: "messages that arrive before you confirm will also be deleted",
     },
     lists_in_flight: false,
     has_partial_stats: true,
@@ -39,12 +40,16 @@ pub(super) const AMQP10: LiveFacts =
 
 pub(super) const SQS: LiveFacts = LiveFacts {
     no_listing: Some(
-        "SQS shows a message only by delivering it, which uses up one of its attempts; count the queue instead",
+        "SQS cannot show a message without delivering it, which uses up one of its attempts; count the \
+         messages instead",
     ),
-    no_changes: Some("SQS cannot change a single waiting message; empty the queue, or move its messages"),
+    no_changes: Some(
+        "SQS cannot change or delete individual messages in a queue; empty the queue, or move its messages",
+    ),
     emptying: Emptying::AtOnce {
         takes_all: true,
-        caveat: "messages in flight are deleted, too, and so may be those that are published within the next minute",
+        caveat: "messages in flight will also be deleted, and messages published within the next minute may \
+                 be deleted too",
     },
     deletion_caveat: Some("the name of a deleted queue stays reserved for a minute"),
     lists_in_flight: false,
@@ -55,12 +60,13 @@ pub(super) const SQS: LiveFacts = LiveFacts {
 };
 
 pub(super) const KAFKA: LiveFacts = {
-    const REASON: &str = "Kafka cannot change the records of a topic, which other groups may read; to skip them, stop the \
-        consumers, and run `kafka-consumer-groups --reset-offsets`";
+    const REASON: &str = "Kafka cannot change the records in a topic, which other consumer groups may also \
+                          read; to skip them, stop the consumers, and run `kafka-consumer-groups \
+                          --reset-offsets`";
     LiveFacts {
         no_changes: Some(REASON),
         emptying: Emptying::Never(REASON),
-        deletion_caveat: Some("this deletes the topic for all its groups"),
+        deletion_caveat: Some("this deletes the topic for all of its consumer groups"),
         lists_in_flight: false,
         ..LiveFacts::ALL
     }

@@ -47,8 +47,8 @@ pub(crate) fn check_length(operation: &'static str, queue: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "the name of a stream would have {bytes} bytes, and NATS allows {LONGEST_STREAM}; shorten the name, or remove its \
-         special characters"
+        "the name of the queue's dead-letter stream would have {bytes} bytes, but NATS allows only \
+         {LONGEST_STREAM}; shorten the queue name, or remove its special characters"
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
@@ -58,7 +58,10 @@ pub(crate) fn check_group(operation: &'static str, group: &str) -> Result<()> {
     if !group.contains(is_forbidden) && !group.contains('%') {
         return Ok(());
     }
-    let text = format!("a consumer with the name {group:?} cannot work; check the option `group`");
+    let text = format!(
+        "{group:?} is not a valid NATS consumer name; remove spaces and special characters from the option \
+         `group`"
+    );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 
@@ -74,7 +77,7 @@ pub(crate) fn check_subject(operation: &'static str, subject: &str) -> Result<()
     if is_literal_subject(subject) && !subject.starts_with('$') {
         return Ok(());
     }
-    let fix = "remove spaces, wildcards, empty words and a leading `$`, and use at most 2,048 bytes";
+    let fix = "remove spaces, wildcards, empty tokens and a leading `$`, and use at most 2,048 bytes";
     let text = format!("the subject {subject:?} is invalid; {fix}");
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
@@ -86,8 +89,8 @@ pub(crate) fn check_window(stream: &str, window: Duration, wanted: Duration) -> 
         return Ok(());
     }
     let text = format!(
-        "stream \"{stream}\" remembers each key for {window:?}, and not for {wanted:?}; use its window, or change that \
-         with `nats stream edit --dupe-window={wanted:?}`"
+        "stream \"{stream}\" has a deduplication window of {window:?}, not {wanted:?}; use the stream's \
+         window, or change it with `nats stream edit --dupe-window={wanted:?}`"
     );
     Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
 }

@@ -38,7 +38,7 @@ pub(super) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "no queue of SQS can have the name {:?}; use at most {LONGEST_NAME} letters, digits, `-` and `_`",
+        "invalid SQS queue name {:?}; use at most {LONGEST_NAME} letters, digits, `-` and `_`",
         start + end
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
@@ -50,15 +50,19 @@ pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()>
         return check_name(operation, &dead_letter_queue(queue));
     };
     let name = dead_letter_queue(&format!("{origin}{end}"));
-    let text = format!("`{queue}` is a dead-letter queue, whose name is `{name}` here");
+    let text = format!("`{queue}` is the SQS name of a dead-letter queue; refer to it as `{name}`");
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 
 pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
     let (kind, text) = if delay > LONGEST_DELAY {
-        (ErrorKind::Invalid, "SQS delays a message by at most 15 minutes; publish it later")
+        (
+            ErrorKind::Invalid,
+            "SQS cannot delay a message by more than 15 minutes; use a shorter delay, or publish the message \
+             later",
+        )
     } else if !delay.is_zero() && is_fifo(queue) {
-        (ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue")
+        (ErrorKind::Unsupported, "SQS FIFO queues do not support per-message delays")
     } else {
         return Ok(());
     };
@@ -68,13 +72,13 @@ pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
 pub(super) fn check_window(queue: &str, window: Duration) -> Result<()> {
     let error = if !is_fifo(queue) {
         Error::new(ErrorKind::Unsupported, "publish once").with_message(
-            "a standard queue of SQS cannot recognize a duplicate; use a FIFO queue, or skip duplicates in the handler \
-             with `windlass::inbox`",
+            "a standard SQS queue does not support deduplication; use a FIFO queue, or skip duplicates in \
+             the handler with `windlass::inbox`",
         )
     } else if window != WINDOW {
         Error::new(ErrorKind::Invalid, "publish").with_message(format!(
-            "SQS remembers each key for {WINDOW:?}, and not for {window:?}; use that window, or skip duplicates in the \
-             handler with `windlass::inbox`"
+            "SQS has a fixed deduplication window of {WINDOW:?}, not {window:?}; use the fixed window, or \
+             skip duplicates in the handler with `windlass::inbox`"
         ))
     } else {
         return Ok(());
@@ -94,7 +98,8 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
     if bytes + growth > MAX_BYTES && str::from_utf8(message.body()).is_err() {
         bytes += growth;
     }
-    let fix = "send less, because SQS also counts the id and the headers, and a binary body grows by a third";
+    let fix = "send a smaller message; the size includes the id and the headers, and Base64 adds a third to \
+               a binary body";
     // SQS itself reports such a message as invalid.
     size::check_size("publish", bytes, MAX_BYTES, fix).map_err(|refused| {
         Error::new(ErrorKind::Invalid, "publish").with_message(refused.message().unwrap_or(fix))

@@ -55,8 +55,10 @@ impl Store {
                 Ok(())
             }
             _ if spec.exclusive && !queue.exclusive => {
-                let text =
-                    format!("{spec} exists, and is not exclusive; declare it as it is, or use another name");
+                let text = format!(
+                    "{spec} already exists and is not exclusive; declare it as non-exclusive, or use another \
+                     name"
+                );
                 Err(Error::new(ErrorKind::AlreadyClaimed, DECLARE).with_message(text))
             }
             QueueSettings::Standard => conflict::check_queue(spec, &standard_queue(&spec.name)),

@@ -21,9 +21,12 @@ pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
     } else if arguments.get("x-single-active-consumer") != Some(&HeaderValue::Bool(true)) {
         Some("has no single active consumer")
     } else if delivery_limit.is_none_or(|limit| (0..DELIVERY_LIMIT).contains(&limit)) {
-        Some("has no `x-delivery-limit` of at least 1000000, so deploys could drop its messages")
+        Some("needs an `x-delivery-limit` of at least 1000000, or deploys could drop its messages")
     } else if delayed_retries.is_some_and(|kind| kind != "disabled") {
-        Some("delays returned messages because of `x-delayed-retry-type`, so later ones would overtake them")
+        Some(
+            "delays requeued messages because of `x-delayed-retry-type`, so they would be delivered out of \
+             order",
+        )
     } else {
         None
     }
@@ -32,8 +35,8 @@ pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
 /// Returns the error for an existing queue with an [`obstacle`].
 pub(crate) fn unsuitable(queue: &str, obstacle: &str) -> Error {
     Error::new(ErrorKind::Invalid, "create keyed queue").with_message(format!(
-        "queue {queue:?} {obstacle}; RabbitMQ cannot convert a queue, so use a new name, and bring the backlog there with \
-         `windlass move`"
+        "queue {queue:?} {obstacle}; RabbitMQ cannot convert a queue, so create a keyed queue with a new \
+         name, and transfer the backlog with `windlass move`"
     ))
 }
 
@@ -44,7 +47,7 @@ pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOn
         return Ok(());
     }
     let text = format!(
-        "queue {queue:?} is keyed, and a priority would change the order of a key; remove the priority"
+        "queue {queue:?} is keyed, and a priority would break the ordering within a key; remove the priority"
     );
     Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
 }
