@@ -5,6 +5,8 @@ mod panic;
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::io;
+use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,6 +134,7 @@ struct Repr {
     kind: ErrorKind,
     transient: bool,
     lacks_permission: bool,
+    is_unreachable: bool,
     outage_delay: Option<Duration>,
     operation: &'static str,
     message: Option<String>,
@@ -146,6 +149,7 @@ impl Error {
             kind,
             transient: kind.is_transient(),
             lacks_permission: false,
+            is_unreachable: false,
             outage_delay: None,
             operation,
             message: None,
@@ -204,6 +208,20 @@ impl Error {
 
     pub(crate) fn is_for_missing_permission(&self) -> bool {
         self.0.lacks_permission
+    }
+
+    /// Says if a failed connect has not reached the broker, for an error whose message replaces its cause.
+    #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
+    pub(crate) fn with_unreachable(mut self, is_unreachable: bool) -> Self {
+        self.0.is_unreachable = is_unreachable;
+        self
+    }
+
+    /// Returns true if a failed connect has no explanation, and no cause other than the network.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        let mut causes = successors(self.source(), |&cause| cause.source());
+        let is_network = self.0.source.is_none() || causes.any(|cause| cause.is::<io::Error>());
+        self.0.is_unreachable || self.0.message.is_none() && is_network
     }
 
     /// Marks the error of a codec whose service is down. Its message is postponed by `delay`, because it is not to blame.

@@ -1,6 +1,7 @@
 //! Drivers that a program registers for a scheme. The tests share one registry, so each has its own schemes.
 
 use std::future::{pending, ready};
+use std::io;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -177,6 +178,19 @@ async fn the_first_connect_is_repeated_and_has_a_time_limit() {
     register_scheme("silent", |_| pending()).unwrap();
     let error = bounded("the limit", open("silent://host?startup_timeout_ms=1")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
+    assert!(error.to_string().contains("check that the broker is running"), "{error}");
+
+    let failed = || Error::new(ErrorKind::Disconnected, "connect");
+    for (scheme, cause, gets_advice) in [
+        ("down", failed().with_source(io::Error::from(io::ErrorKind::ConnectionRefused)), true),
+        ("limited", failed().with_message("too many connections; raise the limit"), false),
+        ("crowded", failed().with_source("max number of clients reached"), false),
+    ] {
+        register_scheme(scheme, move |_| ready(Err(cause.clone()))).unwrap();
+        let url = format!("{scheme}://host?startup_timeout_ms=1");
+        let error = bounded("the limit", open(&url)).await.unwrap_err();
+        assert_eq!(error.to_string().contains("check that the broker is running"), gets_advice, "{error:?}");
+    }
 }
 
 #[tokio::test]

@@ -156,6 +156,7 @@ pub(crate) fn combine(errors: &[(&Address, Error)]) -> Error {
     let agree = errors.iter().all(|(_, error)| error.kind() == first.kind());
     Error::new(if agree { first.kind() } else { ErrorKind::Disconnected }, "connect")
         .with_message(errors.iter().map(explain).collect::<Vec<_>>().join("; "))
+        .with_unreachable(errors.iter().all(|(_, error)| error.is_unreachable()))
         .with_transient(
             errors.iter().any(|(_, error)| error.is_transient() && error.kind() != ErrorKind::NotFound),
         )

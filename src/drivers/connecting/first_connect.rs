@@ -50,10 +50,15 @@ impl FirstConnect {
             Duration::ZERO => Some(connecting.await),
             limit => within(&SystemClock, limit, connecting).await,
         };
-        connected.unwrap_or_else(|| {
-            let details = last_error.message().map(|text| format!("{text}; ")).unwrap_or_default();
-            Err(last_error
-                .with_message(format!("{details}check that the broker runs, and the host in the URL")))
-        })
+        connected.unwrap_or_else(|| Err(with_advice(last_error)))
     }
+}
+
+/// Adds the usual fix, unless the error names another cause, such as a connection limit.
+fn with_advice(error: Error) -> Error {
+    if !error.is_unreachable() {
+        return error;
+    }
+    let details = error.message().map(|text| format!("{text}; ")).unwrap_or_default();
+    error.with_message(format!("{details}check that the broker is running, and that the URL is correct"))
 }
