@@ -118,9 +118,11 @@ impl Postgres {
         if !matches!(&*split_scheme(url).0, "postgres" | "postgresql") {
             // The error of the parser could quote the password.
             let config = url.parse().ok().filter(|config| *config != Config::new());
-            return config
-                .map(Self::new)
-                .ok_or_else(|| invalid("write `postgres://user:password@host/database`"));
+            return config.map(Self::new).ok_or_else(|| {
+                invalid(
+                    "failed to parse the connection string; write `postgres://user:password@host/database`",
+                )
+            });
         }
         let endpoint = AssertUnwindSafe(Endpoint::new(Settings::new(url), DIALECT)?);
         let postgres = Self { endpoint, config: None };

@@ -28,7 +28,7 @@ async fn new_messages_do_not_overtake_and_only_long_delays_keep_their_time() {
     broker.publish("orders", Message::new("").with_id("c")).await.unwrap();
     until("the short delay ends", async || ids(&broker, "orders").await == ["a", "b", "c", "soon"]).await;
     assert_eq!(later(), before);
-    assert_eq!(logs.count("the clock was set back"), 1, "{}", logs.text());
+    assert_eq!(logs.count("the system clock was set back"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

@@ -14,12 +14,16 @@ use crate::{File, assert_fails, ids, set_up};
 async fn only_the_first_queue_creates_the_file() {
     let file = File::new();
     let broker = file.open("").await;
-    assert_fails(broker.list_queues().await, NotFound, "the file does not exist");
+    assert_fails(broker.list_queues().await, NotFound, "the database file does not exist");
     assert_fails(broker.source("orders").await, NotFound, "queue.db");
     assert_fails(broker.publish("orders", "a").await, Unroutable, "`create_queue`");
-    assert_fails(open(&format!("{}?mode=rw", file.url())).await, NotFound, "the file does not exist");
-    assert_fails(open(&format!("{}/queue.db", file.url())).await, NotFound, "the folder does not exist");
-    assert_fails(open("sqlite://tests").await, Invalid, "names a folder");
+    assert_fails(
+        open(&format!("{}?mode=rw", file.url())).await,
+        NotFound,
+        "the database file does not exist",
+    );
+    assert_fails(open(&format!("{}/queue.db", file.url())).await, NotFound, "the directory does not exist");
+    assert_fails(open("sqlite://tests").await, Invalid, "is a directory");
     broker.broadcast("news", "a").await.unwrap();
     broker.delete_queue("orders").await.unwrap();
     assert!(!file.path().exists());
@@ -54,7 +58,7 @@ async fn the_database_of_an_application_changes_only_for_a_queue() {
 async fn a_file_that_is_no_database_stays_as_it_is() {
     let (file, text) = (File::new(), "item,count\n".repeat(100));
     fs::write(file.path(), &text).unwrap();
-    let error = assert_fails(open(&file.url()).await, Invalid, "no SQLite database");
+    let error = assert_fails(open(&file.url()).await, Invalid, "not a SQLite database");
     assert!(!error.is_transient());
     assert_eq!(fs::read_to_string(file.path()).unwrap(), text);
 }
@@ -85,9 +89,9 @@ async fn a_read_only_broker_only_reads() {
 async fn child_that_may_not_write() {
     let url = std::env::var("WINDLASS_CHILD").unwrap();
     let publish = async { open(&url).await?.publish("orders", "b").await };
-    assert_fails(publish.await, Refused, "to its folder");
+    assert_fails(publish.await, Refused, "and its directory");
     let create = async { open(&format!("{url}2")).await?.create_queue("orders").await };
-    assert!(!assert_fails(create.await, Refused, "to its folder").is_transient());
+    assert!(!assert_fails(create.await, Refused, "and its directory").is_transient());
 }
 
 #[cfg(unix)]

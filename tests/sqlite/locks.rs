@@ -49,7 +49,7 @@ async fn a_refused_message_fails_alone_and_the_others_keep_their_order() {
     let (mut results, ()) = tokio::join!(biased; join_all((0..6).map(publish)), async {
         application.execute_batch("COMMIT").unwrap();
     });
-    assert_fails(results.remove(3), Refused, "a trigger");
+    assert_fails(results.remove(3), Refused, "a constraint or trigger");
     assert!(results.iter().all(Result::is_ok));
     assert_eq!(ids(&broker, "orders").await, ["0", "1", "2", "4", "5"]);
 }

@@ -71,7 +71,7 @@ async fn a_log_that_a_transaction_lets_grow_gets_a_warning_and_shrinks_when_that
     let application = file.connect();
     application.execute_batch("BEGIN; SELECT count(*) FROM windlass_queues").unwrap();
     assert!(pass_through(&file, &broker, 90).await > 90 * MIB);
-    assert!(logs.count("another connection keeps a transaction open") > 0, "{}", logs.text());
+    assert!(logs.count("another connection has a long-running transaction") > 0, "{}", logs.text());
     application.execute_batch("COMMIT").unwrap();
     until("the log is short", async || file.size("-wal") <= 8 * MIB).await;
 }

@@ -89,35 +89,38 @@ impl Checks<'_> {
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
         let is_exclusive = found.get::<_, Option<bool>>("is_exclusive");
-        let text = match (
-            found.get::<_, &str>("missing_grants"),
-            found.get::<_, Option<&str>>("without_policy"),
-        ) {
-            (_, Some(table)) => hidden_rows(table),
-            _ if is_exclusive.is_none() => return Err(missing(operation, queue)),
-            _ if is_exclusive == Some(true) && !is_owner => {
-                return Err(taken(operation, queue).with_transient(!is_first));
-            }
-            ("", _) if is("is_read_only") => {
-                "the server allows no writes; connect to the primary, and remove any `target_session_attrs`"
-                    .to_owned()
-            }
-            ("", _) if is("has_dead_letters") || is("may_create") && !is_chosen => {
-                return Ok(choose_key(found, findings));
-            }
-            // A source that is open goes on, because only its dead letters fail.
-            ("", _) if !is_chosen || !is_first => {
-                let text = format!(
-                    "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
-                );
-                findings.warn("dead-letter queue", text);
-                return Ok(choose_key(found, findings));
-            }
-            ("", _) => return Err(missing(operation, dead_letters)),
-            (grants, _) => {
-                format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`")
-            }
-        };
+        let text =
+            match (found.get::<_, &str>("missing_grants"), found.get::<_, Option<&str>>("without_policy")) {
+                (_, Some(table)) => hidden_rows(table),
+                _ if is_exclusive.is_none() => return Err(missing(operation, queue)),
+                _ if is_exclusive == Some(true) && !is_owner => {
+                    return Err(taken(operation, queue).with_transient(!is_first));
+                }
+                ("", _) if is("is_read_only") => {
+                    "the server is read-only, so writes will fail; connect to the primary, and remove \
+                     `target_session_attrs` if it is set"
+                        .to_owned()
+                }
+                ("", _) if is("has_dead_letters") || is("may_create") && !is_chosen => {
+                    return Ok(choose_key(found, findings));
+                }
+                // A source that is open goes on, because only its dead letters fail.
+                ("", _) if !is_chosen || !is_first => {
+                    let text = format!(
+                        "the dead-letter queue \"{dead_letters}\" does not exist, so dead letters will stay \
+                         in this queue; add the missing queue to `windlass.queues`"
+                    );
+                    findings.warn("dead-letter queue", text);
+                    return Ok(choose_key(found, findings));
+                }
+                ("", _) => return Err(missing(operation, dead_letters)),
+                (grants, _) => {
+                    format!(
+                        "the user lacks the privileges to consume; grant them with \
+                         `GRANT {grants} ON windlass.messages`"
+                    )
+                }
+            };
         // The source had its permissions when it opened, so they may return.
         let error = Error::new(ErrorKind::Refused, operation).with_transient(is("is_read_only") || !is_first);
         Err(error.with_message(text).with_context("queue", queue))
@@ -136,7 +139,8 @@ impl Checks<'_> {
         SystemClock.sleep(SEVERAL_POLLS).await;
         if empty_fetches.load(Relaxed).saturating_sub(before) >= 2 && overdue().await? == Some(number) {
             let text = format!(
-                "another transaction has locked the message with the number {number}; find it in `pg_stat_activity`, and end it"
+                "message number {number} cannot be delivered, because another transaction has locked its \
+                 row; find that transaction in `pg_stat_activity` and end it"
             );
             findings.block("locked message", text);
         }
@@ -163,14 +167,15 @@ impl Checks<'_> {
         }
         let holder = match connection.query(look.operation, HOLDER, &[]).await {
             Err(error) if error.kind() == ErrorKind::Refused => {
-                Some("an old transaction; find it in `pg_stat_activity`, and end it".to_owned())
+                Some("a long-running transaction; find it in `pg_stat_activity` and end it".to_owned())
             }
             rows => rows?.first().and_then(describe),
         };
         if let Some(holder) = holder {
             let dead = dead.map_or("many".to_owned(), |dead| dead.to_string());
             let text = format!(
-                "receiving is slower, and slow commits can change the order, because {dead} deleted messages are kept for {holder}"
+                "vacuum cannot remove {dead} deleted messages, so receiving is slower and new messages can \
+                 arrive out of order; vacuum is blocked by {holder}"
             );
             findings.warn("old snapshot", text);
         }
@@ -183,10 +188,16 @@ fn choose_key(found: &Row, findings: &mut Findings) -> RowKey {
     let key = RowKey::of(found);
     if key == RowKey::Number {
         let fix = match found.get("has_children") {
-            true => "`windlass.messages` has partitions; analyze them often, or use one table",
-            false => "this user may read only single columns; run `GRANT SELECT ON windlass.messages`",
+            true => {
+                "`windlass.messages` is partitioned; run `ANALYZE` on it regularly, or use an \
+                 unpartitioned table"
+            }
+            false => {
+                "the user has only column-level privileges; grant table access with \
+                 `GRANT SELECT ON windlass.messages`"
+            }
         };
-        findings.warn("row key", format!("stale statistics can slow down receiving, because {fix}"));
+        findings.warn("row key", format!("stale planner statistics can slow down receiving, because {fix}"));
     }
     key
 }
@@ -201,7 +212,9 @@ fn describe(holder: &Row) -> Option<String> {
     };
     Some(match holder.get("kind") {
         "slot" => {
-            format!("the replication slot \"{name}\"; end the long query on its standby, or drop the slot")
+            format!(
+                "the replication slot \"{name}\"; end the long-running query on its standby, or drop the slot"
+            )
         }
         "prepared" => format!("the prepared transaction \"{name}\"{age}; commit it or roll it back"),
         _ => {

@@ -305,9 +305,9 @@ fn is_dead_letter((_, action): &(Token, Action)) -> bool {
 fn result(state: State, action: &Action, claimed: bool) -> Result<()> {
     let stale = Error::new(ErrorKind::Stale, "settle");
     match (state, action) {
-        (State::Settled, Action::Remove) if claimed => {
-            Err(stale.with_message("the handler claimed the message, and did not commit `windlass.ack`"))
-        }
+        (State::Settled, Action::Remove) if claimed => Err(stale.with_message(
+            "the handler called `postgres::claim`, but did not commit a transaction that runs `windlass.ack`",
+        )),
         // The handler has acked the message.
         (State::Gone, _) if claimed => Ok(()),
         // A locked message needs no lease, because no other consumer can receive it.

@@ -10,10 +10,12 @@ use crate::network::tls;
 
 const PASSWORD: &str = "the server refused the password";
 const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";
-pub(super) const LOCKED_KEY: &str =
-    "an open transaction has taken the key, or has locked the queue; publish again when it has ended";
-const LAGGING_SEQUENCE: &str = "the next number of a message is in use, as after logical replication; run \
-    `SELECT setval(pg_get_serial_sequence('windlass.messages', 'number'), max(number)) FROM windlass.messages`";
+pub(super) const LOCKED_KEY: &str = "an open transaction is using the same deduplication key, or has locked \
+                                     the queue; publish again after that transaction ends";
+const LAGGING_SEQUENCE: &str = "the sequence for message numbers is behind the table, which can happen after \
+                                logical replication; run \
+                                `SELECT setval(pg_get_serial_sequence('windlass.messages', 'number'), \
+                                max(number)) FROM windlass.messages`";
 
 /// The errors of PgBouncer, by a part of their text, because they have the same code. All others are lost connections.
 const OF_POOLER: [(&[&str], ErrorKind, &str); 8] = [
@@ -21,18 +23,34 @@ const OF_POOLER: [(&[&str], ErrorKind, &str); 8] = [
     (
         &["authentication", "no such user", "login rejected", "role \"", "pg_hba.conf", "empty password"],
         ErrorKind::Unauthorized,
-        "the pooler refused this user; see its `auth_file` and its log",
+        "the connection pooler refused this user; check the pooler's `auth_file` and its log",
     ),
-    (&["SSL required"], ErrorKind::Unauthorized, "the pooler demands encryption; set `sslmode=require`"),
+    (&["SSL required"], ErrorKind::Unauthorized, "the connection pooler requires TLS; set `sslmode=require`"),
     (&["no such database", "\" does not exist"], ErrorKind::NotFound, NO_DATABASE),
     (
         &["no more connections", "connections exceeded"],
         ErrorKind::Refused,
-        "the pooler has too many clients; raise `max_client_conn`, or the limit of the user or the database",
+        "the connection pooler has too many clients; raise its `max_client_conn`, or its connection limit \
+         for the user or the database",
     ),
-    (&["startup parameter"], ErrorKind::Invalid, "the pooler refuses `options`; remove it, and `PGOPTIONS`"),
-    (&["statement pooling"], ErrorKind::Unsupported, "set `pool_mode` of the pooler to `transaction`"),
-    (&["PQexec disallowed"], ErrorKind::Unsupported, "turn off `disable_pqexec` in the pooler"),
+    (
+        &["startup parameter"],
+        ErrorKind::Invalid,
+        "the connection pooler does not accept the `options` parameter; remove it from the URL, and \
+         unset `PGOPTIONS`",
+    ),
+    (
+        &["statement pooling"],
+        ErrorKind::Unsupported,
+        "the connection pooler is in statement mode, which does not allow transactions; set its `pool_mode` \
+         to `transaction`",
+    ),
+    (
+        &["PQexec disallowed"],
+        ErrorKind::Unsupported,
+        "the connection pooler does not allow the simple query protocol; turn off its \
+         `disable_pqexec` setting",
+    ),
 ];
 
 /// Returns the kind of an SQLSTATE, and true if it makes sense to try again.
@@ -131,21 +149,26 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     let text = match operation {
         _ if text.contains("function subscribers") || text.contains("function remove_expired") => {
             format!(
-                "{text}; this needs `GRANT EXECUTE ON FUNCTION windlass.subscribers, windlass.remove_expired`"
+                "{text}; this operation requires \
+                 `GRANT EXECUTE ON FUNCTION windlass.subscribers, windlass.remove_expired`"
             )
         }
-        _ if ["promote", "noted_since", "reserve"]
-            .iter()
-            .any(|name| text.ends_with(&format!("function {name}"))) =>
-        {
+        _ if ["promote", "noted_since"].iter().any(|name| text.ends_with(&format!("function {name}"))) => {
             format!(
-                "{text}; this needs `GRANT EXECUTE ON FUNCTION windlass.promote, windlass.noted_since, windlass.reserve`"
+                "{text}; keyed queues require \
+                 `GRANT EXECUTE ON FUNCTION windlass.promote, windlass.noted_since`"
             )
         }
         "migrate" => {
-            format!("{text}; connect as the role that owns the schema `windlass`, or that may create it")
+            format!(
+                "{text}; connect as the owner of the `windlass` schema, or as a role that is allowed \
+                 to create it"
+            )
         }
-        _ => format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation)),
+        _ => format!(
+            "{text}; this operation requires `GRANT USAGE ON SCHEMA windlass` and {}",
+            grants(operation)
+        ),
     };
     classified.with_message(text).for_missing_permission()
 }
@@ -155,9 +178,13 @@ fn explain_login(refusal: &DbError) -> Option<&'static str> {
     Some(match refusal.code().code() {
         "28P01" => PASSWORD,
         "28000" if refusal.message().contains("certificate") => {
-            "the server refuses this user without a valid client certificate; set `sslcert` and `sslkey`"
+            "the server refused this user, because it requires a valid client certificate; set `sslcert` \
+             and `sslkey`"
         }
-        "28000" => "the server refuses this user from this host; see `pg_hba.conf`",
+        "28000" => {
+            "the server refused this user; check that `pg_hba.conf` allows it to connect from this host, and \
+             that the role exists and can log in"
+        }
         "3D000" => NO_DATABASE,
         "53300" => {
             "the server has too many connections; raise `max_connections`, or the `CONNECTION LIMIT` of the user or the database"
@@ -173,8 +200,8 @@ pub(super) fn classify_login(error: tokio_postgres::Error, user: &str) -> Error 
     let (kind, transient) = of_pooler.unwrap_or_else(|| kind_of(refusal.code()));
     let mut text = explain_login(refusal).map_or_else(|| without(user, refusal.message()), Into::into);
     if *refusal.code() == SqlState::INSUFFICIENT_PRIVILEGE {
-        text +=
-            "; this needs `GRANT CONNECT` on the database, and the permission for each setting in `options`";
+        text += "; connecting requires `GRANT CONNECT` on the database, and the privilege to change each \
+                 setting in `options`";
     }
     Error::new(kind, "connect").with_transient(transient).with_message(text)
 }
@@ -185,17 +212,25 @@ fn of_client(error: tokio_postgres::Error) -> Error {
         return tls::explain(&error).unwrap_or_else(|| classify("connect", error));
     }
     let (kind, fix) = match &*error.source().map(ToString::to_string).unwrap_or_default() {
-        "password missing" => (ErrorKind::Unauthorized, "add it to the URL, or set `PGPASSWORD`"),
+        "password missing" => (
+            ErrorKind::Unauthorized,
+            "the server requires a password; add it to the URL, or set `PGPASSWORD`",
+        ),
         "server does not support TLS" => (
             ErrorKind::Disconnected,
-            "turn on `ssl` in the server, or set `sslmode=disable` and no `tls` setting",
+            "TLS is disabled on the server; turn on `ssl` there, or set `sslmode=disable` and remove any \
+             `tls` settings",
         ),
-        "server did not use channel binding" => {
-            (ErrorKind::Unauthorized, "log in with SCRAM over TLS, or set `channel_binding=prefer`")
-        }
-        "unsupported authentication method" | "unsupported SASL mechanism" => {
-            (ErrorKind::Unsupported, "allow a password or a client certificate in `pg_hba.conf`")
-        }
+        "server did not use channel binding" => (
+            ErrorKind::Unauthorized,
+            "channel binding is required, but the server did not use it; log in with SCRAM over TLS, or set \
+             `channel_binding=prefer`",
+        ),
+        "unsupported authentication method" | "unsupported SASL mechanism" => (
+            ErrorKind::Unsupported,
+            "windlass does not support the server's authentication method; allow password or client \
+             certificate authentication in `pg_hba.conf`",
+        ),
         _ => return classify("connect", error),
     };
     Error::new(kind, "connect").with_transient(false).with_message(fix).with_source(error)

@@ -110,8 +110,8 @@ pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: O
         let begun = connection.query_with(OPERATION, &Profile::new(LIMIT), CONVERT, &values).await;
         begun.map_err(|error| match error.kind() {
             ErrorKind::Timeout => error.with_message(format!(
-                "open transactions may have published to queue {queue:?}; find them in `pg_stat_activity`, and convert it \
-                 again when they have ended"
+                "the conversion was blocked by open transactions that may have published to queue {queue:?}; \
+                 find them in `pg_stat_activity`, and convert the queue again after they end"
             )),
             _ => error,
         })?;
@@ -132,8 +132,8 @@ pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: O
 
 fn locked(queue: &str) -> String {
     format!(
-        "an open transaction has locked a message of queue {queue:?}, so the conversion and the consumers wait; find it in \
-         `pg_stat_activity`, and end it"
+        "an open transaction has locked a message in queue {queue:?}, which blocks the conversion and the \
+         consumers; find the transaction in `pg_stat_activity` and end it"
     )
 }
 

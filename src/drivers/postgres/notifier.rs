@@ -110,7 +110,10 @@ impl Shared {
         let error = Chain(&error);
         if is_final {
             self.lock().has_ended = true;
-            tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "consumers must poll, because `pg_notify` is refused");
+            tracing::warn!(
+                target: "windlass::postgres", error = %Escaped(&error),
+                "the server refused `pg_notify`, so consumers must poll for new messages"
+            );
         } else {
             tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not notify consumers");
         }

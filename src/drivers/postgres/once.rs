@@ -55,7 +55,8 @@ pub(super) async fn remove_expired_keys(connection: &Connection, schema: &Schema
             Err(error) if error.is_for_missing_permission() => {
                 return tracing::warn!(
                     target: "windlass::postgres",
-                    "expired keys of `publish_once` stay; this needs `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
+                    "the user lacks the privilege to delete expired deduplication keys, so they will \
+                     accumulate; grant it with `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
                 );
             }
             Err(error) => {

@@ -29,10 +29,10 @@ use crate::network::url::{Address, invalid};
 /// The parameters for features that tokio-postgres lacks, each with its harmless values and its fix.
 const UNSUPPORTED: [(&str, &[&str], &str); 7] = [
     ("gssencmode", &["disable", "allow", "prefer"], "encrypt with `sslmode=verify-full`"),
-    ("min_protocol_version", &["3.0"], "allow the protocol 3.0"),
+    ("min_protocol_version", &["3.0"], "allow protocol version 3.0"),
     ("oauth_issuer", &[], "log in with a password or a client certificate"),
     ("replication", &["0", "false", "no", "off"], "use an ordinary connection"),
-    ("scram_client_key", &[], "log in with the password"),
+    ("scram_client_key", &[], "log in with a password"),
     ("sslcertmode", &["disable", "allow"], "require the certificate in `pg_hba.conf`"),
     ("sslidentity", &[], "set `sslcert` and `sslkey` to files in PEM format"),
 ];
@@ -66,7 +66,7 @@ impl Options {
         let passfile = parameters.get("passfile").map(Into::into).or_else(|| parameters.at_home(".pgpass"));
         let source_connections = parameters.number("source_connections")?.unwrap_or(SOURCE_CONNECTIONS);
         if source_connections == 0 {
-            return Err(parameters.refuse("source_connections", "sources need a connection; use at least 1"));
+            return Err(parameters.refuse("source_connections", "must be at least 1"));
         }
         let options = Self {
             source_connections,
@@ -81,8 +81,9 @@ impl Options {
     }
 
     fn refuse_unsupported(&self, parameters: &Parameters) -> Result<()> {
-        let refuse =
-            |name, fix| Err(parameters.refuse(name, &format!("not supported; remove it, and {fix}")));
+        let refuse = |name, fix| {
+            Err(parameters.refuse(name, &format!("this setting is not supported; remove it, and {fix}")))
+        };
         for (name, harmless, fix) in UNSUPPORTED {
             if parameters.get(name).is_some_and(|value| !harmless.contains(&value)) {
                 return refuse(name, fix);
@@ -91,7 +92,7 @@ impl Options {
         if parameters.get("requirepeer").is_some()
             && self.hosts.iter().any(|host| is_socket(&host.address.name))
         {
-            return refuse("requirepeer", "keep the socket in a folder that only the server can change");
+            return refuse("requirepeer", "keep the socket in a directory that only the server can write to");
         }
         // Channel binding rules out each method except SCRAM.
         let methods = parameters.list("require_auth");
@@ -101,7 +102,7 @@ impl Options {
         {
             return Ok(());
         }
-        refuse("require_auth", "demand SCRAM with `channel_binding=require`")
+        refuse("require_auth", "enforce SCRAM with `channel_binding=require`")
     }
 
     pub(super) fn addresses(&self) -> Vec<Address> {
@@ -120,7 +121,8 @@ impl Options {
     /// Returns the configuration for one connect. Without a password, reads the password file.
     pub(super) fn config_for(&self, address: &Address, login: &Credentials) -> Result<Config> {
         let user = login.user.clone().or_else(|| whoami::username().ok());
-        let user = user.ok_or_else(|| invalid("there is no user; add one to the URL, or set `PGUSER`"))?;
+        let user =
+            user.ok_or_else(|| invalid("the user name is missing; add it to the URL, or set `PGUSER`"))?;
         let mut config = self.config.clone();
         let password = login.password.clone().or_else(|| {
             let (port, database) = (address.port.to_string(), config.get_dbname().unwrap_or(&user));

@@ -54,8 +54,13 @@ impl NewRow {
     pub(super) fn new(queue: &str, message: Message, delay: Duration) -> Result<Self> {
         let properties = properties(&message)?;
         let size = message.body().len() + message.id().len() + properties.as_ref().map_or(0, String::len);
-        check_size("publish", size, MAX_BYTES, "send less, because no setting of PostgreSQL allows more")
-            .map_err(|error| error.with_context("queue", queue))?;
+        check_size(
+            "publish",
+            size,
+            MAX_BYTES,
+            "send a smaller message, because PostgreSQL cannot be configured to allow more",
+        )
+        .map_err(|error| error.with_context("queue", queue))?;
         Ok(Self { queue: queue.to_owned(), properties, message, delay: delay.min(LONGEST_WAIT) })
     }
 }
@@ -172,7 +177,8 @@ impl Outlet for Broadcaster {
 /// Returns an error if a commit that has succeeded may lack its standbys.
 pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> {
     if session.is_cancelled() {
-        let text = "another call has timed out, which may have ended the wait for a standby";
+        let text = "another operation on this connection timed out and was cancelled, so the commit may not \
+                    have reached the synchronous standby";
         return Err(Error::new(ErrorKind::Timeout, operation).with_message(text));
     }
     Ok(())

@@ -105,10 +105,13 @@ impl Found {
 
     fn warning(self) -> Option<&'static str> {
         match self {
-            Self::Old(_) | Self::Unindexed(_) => Some("the schema `windlass` works, but is out of date"),
-            Self::Replaced => {
-                Some("the script of an earlier version has replaced the functions of the schema `windlass`")
+            Self::Old(_) | Self::Unindexed(_) => {
+                Some("the `windlass` schema is out of date, but still works")
             }
+            Self::Replaced => Some(
+                "the `SCHEMA` script of an older windlass version has overwritten functions in the \
+                 `windlass` schema",
+            ),
             Self::Missing | Self::Current(_) => None,
         }
     }
@@ -125,8 +128,8 @@ pub(super) async fn create(connection: &Connection, operation: &'static str) -> 
     );
     connection.execute(operation, &script).await.map_err(|error| match error.kind() {
         ErrorKind::Refused if !error.is_transient() => error.with_message(
-            "the schema `windlass` or its tables are missing, and this user may not create them; run `windlass migrate` \
-             or `postgres::SCHEMA` as the owner of the database",
+            "the `windlass` schema or its tables are missing, and the user lacks the privilege to create \
+             them; run `windlass migrate` or `postgres::SCHEMA` as the database owner",
         ),
         _ => error,
     })
@@ -140,7 +143,7 @@ pub(super) async fn has_exclusive_queues(connection: &Connection, operation: &'s
     if row.get::<_, Option<i32>>("version") >= Some(3) && row.get::<_, i64>("triggers") >= 8 {
         return Ok(true);
     }
-    Err(too_old(operation, "topics and claims"))
+    Err(too_old(operation, "topics and exclusive queues"))
 }
 
 /// Returns an error with the fix if the tables exist, and are too old for `publish_once`.
@@ -153,8 +156,8 @@ pub(super) async fn check_keys(connection: &Connection, operation: &'static str)
 
 fn too_old(operation: &'static str, feature: &str) -> Error {
     Error::new(ErrorKind::Unsupported, operation).with_message(format!(
-        "the schema `windlass` is too old for {feature}; run `windlass migrate` or `Broker::migrate` as its owner, while \
-         your services keep running"
+        "the `windlass` schema is too old for {feature}; run `windlass migrate` or `Broker::migrate` as the \
+         schema owner (your services can keep running)"
     ))
 }
 
@@ -231,8 +234,8 @@ impl SchemaCheck {
         if !replace(&mut self.lock().confirms_early, confirms_early) && confirms_early {
             tracing::warn!(
                 target: "windlass::postgres",
-                "a crash of the server can lose confirmed messages, because `synchronous_commit` is off; turn it on, for \
-                 example with `ALTER ROLE` for the user of windlass"
+                "`synchronous_commit` is off, so a server crash can lose confirmed messages; turn it on, for \
+                 example with `ALTER ROLE` for the user that windlass connects as"
             );
         }
         let found = Found::read(&rows);
@@ -240,7 +243,8 @@ impl SchemaCheck {
         if let Some(warning) = found.warning().filter(|_| is_new) {
             tracing::warn!(
                 target: "windlass::postgres",
-                "{}; run `windlass migrate` or `Broker::migrate` as its owner, while your services keep running",
+                "{}; run `windlass migrate` or `Broker::migrate` as the schema owner (your services can \
+                 keep running)",
                 Escaped(&warning)
             );
         }

@@ -120,7 +120,7 @@ async fn log_in(
 }
 
 pub(super) fn no_answer() -> Error {
-    Error::new(ErrorKind::Disconnected, "connect").with_message("the server does not answer")
+    Error::new(ErrorKind::Disconnected, "connect").with_message("the server did not respond")
 }
 
 /// Encrypts for a server whose name can differ from its address.

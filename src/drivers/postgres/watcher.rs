@@ -116,7 +116,10 @@ impl Watcher {
                 }
                 Err(error) => {
                     let error = Chain(&error);
-                    tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "cannot listen, so sources only poll");
+                    tracing::warn!(
+                        target: "windlass::postgres", error = %Escaped(&error),
+                        "failed to run `LISTEN`, so sources will find new messages only by polling"
+                    );
                 }
             }
             duty.listener = Arc::downgrade(&session);

@@ -55,7 +55,7 @@ impl Bell {
     pub(super) fn arm(&self) -> std::io::Result<()> {
         self.shared.has_rung.store(false, SeqCst);
         if self.shared.has_ended.load(SeqCst) {
-            return Err(std::io::Error::other("cannot read the events of the file"));
+            return Err(std::io::Error::other("failed to watch the database file for changes"));
         }
         inotify::add_watch(&self.shared.events, &self.log, WatchFlags::MODIFY | WatchFlags::ONESHOT)?;
         Ok(())

@@ -21,7 +21,10 @@ pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Loo
         }
         findings.warn(
             "dead-letter queue",
-            format!("the dead-letter queue {dead_letters:?} is missing; create it again"),
+            format!(
+                "the dead-letter queue {dead_letters:?} no longer exists, so dead-lettering will fail; \
+                 create it again with `create_queue`"
+            ),
         );
     }
     // A fetch looks only at the first delayed messages.
@@ -35,8 +38,9 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
     if is_shared && wal::has_reset_race(rusqlite::version_number()) {
         tracing::warn!(
             target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
-            "in this version of SQLite, a checkpoint of another connection can lose commits; upgrade `libsqlite3-sys` to \
-             SQLite 3.51.3, or set `PRAGMA wal_autocheckpoint = 0` on the other connections",
+            "in this SQLite version, a WAL checkpoint on another connection can lose commits; upgrade \
+             `libsqlite3-sys` to get SQLite 3.51.3 or later, or set `PRAGMA wal_autocheckpoint = 0` on your \
+             other connections",
         );
     }
     // Only Linux has this list.
@@ -55,11 +59,13 @@ fn risk_of_mount(mounts: &str, path: &Path) -> Option<&'static str> {
         mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len())?;
     if path == Path::new(&place) {
         return Some(
-            "only the file is mounted, so its `-wal` file with the latest messages ends with the container; mount the folder",
+            "only the database file is mounted, so the latest messages, which are in its `-wal` file, will \
+             be lost with the container; mount the directory instead",
         );
     }
     REMOTE.contains(&kind).then_some(
-        "the file is on a network, and is damaged if two machines open it; move it to a disk of this machine",
+        "the database file is on a network file system, where it can be corrupted if two machines open it; \
+         move it to a local disk",
     )
 }
 
@@ -69,6 +75,6 @@ fn a_remote_folder_and_a_single_mounted_file_are_risks() {
         "/dev/vda / ext4 rw 0 0\nnas:/a /mnt/my\\040data nfs4 rw 0 0\n/dev/vdb /app/queue.db ext4 rw 0 0\n";
     let risk = |path: &str| risk_of_mount(mounts, path.as_ref());
     assert!(risk("/mnt/my data/queue.db").unwrap().contains("on a network"));
-    assert!(risk("/app/queue.db").unwrap().contains("mount the folder"));
+    assert!(risk("/app/queue.db").unwrap().contains("mount the directory"));
     assert_eq!(risk("/mnt/my database.db"), None);
 }

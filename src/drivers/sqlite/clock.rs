@@ -39,7 +39,10 @@ pub(super) fn follow(transaction: &mut Transaction<'_>, queue: &str, depth: u32)
         transaction.execute(SHORTEN_LEASES, (queue, now + millis(transaction.options.lease)))?;
         let messages = transaction.execute(RESTART_DELAYS, (queue, now, SHORT_DELAY_MS))?;
         transaction.waiters.expect(queue, now);
-        tracing::warn!(target: LOG, queue, messages, "the clock was set back, so short delays start again");
+        tracing::warn!(
+            target: LOG, queue, messages,
+            "the system clock was set back, so short message delays will start over"
+        );
     }
     Ok(())
 }

@@ -103,7 +103,10 @@ impl File {
             self.roll_back();
             // Makes a moved file whole, and keeps the old log from damaging a new file.
             if let Err(error) = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
-                tracing::warn!(target: LOG, error = %Escaped(error), "cannot empty the log of a moved file");
+                tracing::warn!(
+                    target: LOG, error = %Escaped(error),
+                    "failed to checkpoint the write-ahead log after the database file was moved or deleted"
+                );
             }
         }
         if self.has_moved { Err(Failure::Moved) } else { Ok(()) }
@@ -172,7 +175,10 @@ impl File {
         if !self.connection.is_autocommit()
             && let Err(failure) = self.run("ROLLBACK")
         {
-            tracing::warn!(target: LOG, error = %Escaped(format!("{failure:?}")), "cannot roll back a transaction");
+            tracing::warn!(
+                target: LOG, error = %Escaped(format!("{failure:?}")),
+                "failed to roll back a transaction"
+            );
         }
     }
 

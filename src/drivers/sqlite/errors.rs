@@ -81,40 +81,50 @@ impl Failure {
                 error.with_source(cause.to_string())
             }
             Self::Uncertain(cause) => error(unknown(ErrorKind::Other), DISK).with_source(cause.to_string()),
-            Self::Busy => error(ErrorKind::Timeout, "another connection has locked the file; try again"),
+            Self::Busy => error(ErrorKind::Timeout, "another connection has locked the database; try again"),
             Self::Locked(time) => error(
                 ErrorKind::Timeout,
                 &format!(
-                    "another connection has locked the file for {time:?}; keep transactions short, and publish \
-                     within one through `windlass_publish`"
+                    "another connection has locked the database for {time:?}; keep your transactions short, \
+                     and to publish inside one, insert into the `windlass_publish` view"
                 ),
             ),
-            Self::Hanging(time) => {
-                error(unknown(ErrorKind::Timeout), &format!("the disk has not answered for {time:?}; check it"))
+            Self::Hanging(time) => error(
+                unknown(ErrorKind::Timeout),
+                &format!("the disk has not responded for {time:?}; check its health and load"),
+            ),
+            Self::IsFolder => error(ErrorKind::Invalid, "the path is a directory; add a file name"),
+            Self::NoFolder => {
+                error(ErrorKind::NotFound, "the directory does not exist; create it, or check the path")
             }
-            Self::IsFolder => error(ErrorKind::Invalid, "the path names a folder; add the name of a file"),
-            Self::NoFolder => error(ErrorKind::NotFound, "the folder does not exist; create it, or check the path"),
             Self::NoFile => error(
                 ErrorKind::NotFound,
-                "the file does not exist; check the path, or create it with `create_queue` and without `mode`",
+                "the database file does not exist; check the path, or create it with `create_queue` (without \
+                 `mode=rw` or `mode=ro` in the URL)",
             ),
-            Self::NoSchema => error(ErrorKind::NotFound, "the file has no queues; create one with `create_queue`"),
+            Self::NoSchema => {
+                error(ErrorKind::NotFound, "the database has no queues; create one with `create_queue`")
+            }
             Self::NewerSchema(found) => error(
                 ErrorKind::Unsupported,
-                &format!("the schema has version {found}, and this program knows only {VERSION}; upgrade windlass"),
+                &format!(
+                    "the database has schema version {found}, but this windlass release supports only \
+                     version {VERSION}; upgrade windlass"
+                ),
             ),
             Self::NoWal => error(
                 ErrorKind::Unsupported,
-                "the file cannot have a write-ahead log; move it to a disk of this machine",
+                "failed to switch the database to WAL mode; move the file to a local disk",
             ),
             Self::NoRoom => error(
                 ErrorKind::Refused,
-                "the disk is full, except for the space that consumers need; free some space, or consume messages",
+                "the disk is full, except for the space that is reserved for consumers; free some space, or \
+                 consume messages",
             ),
             Self::Moved => error(
                 ErrorKind::Other,
-                "the file or its `-wal` file was deleted, moved or replaced while it was open; stop all programs that \
-                 use it, and start them again",
+                "the database file or its `-wal` file was deleted, moved or replaced while it was open; stop \
+                 all programs that use it, and then start them again",
             )
             .with_transient(false),
             Self::Closed => Error::new(ErrorKind::Closed, operation),
@@ -122,10 +132,11 @@ impl Failure {
     }
 }
 
-const READ_ONLY: &str = "cannot open or write the file; let this user write to it, to its `-wal` and `-shm` files and \
-                         to its folder, do not set `mode=ro`, and check the limit for open files";
+const READ_ONLY: &str = "cannot open or write to the database; check that this user can write to the file, \
+                         its `-wal` and `-shm` files and its directory, that the URL has no `mode=ro`, and \
+                         that the open file limit is not reached";
 
-const DISK: &str = "cannot read or write the disk; check its health, its free space and the quota";
+const DISK: &str = "a disk I/O error occurred; check the disk's health, free space and quota";
 
 /// Returns the kind of an error, whether it is transient, and its cause with the fix.
 fn classify(error: &rusqlite::Error) -> (ErrorKind, bool, &'static str) {
@@ -134,23 +145,29 @@ fn classify(error: &rusqlite::Error) -> (ErrorKind, bool, &'static str) {
         Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::PermissionDenied) => {
             (ErrorKind::Refused, false, READ_ONLY)
         }
-        Some(ErrorCode::NotADatabase) => {
-            (ErrorKind::Invalid, false, "the file is no SQLite database, or it is encrypted; check the path")
+        Some(ErrorCode::NotADatabase) => (
+            ErrorKind::Invalid,
+            false,
+            "the file is not a SQLite database, or it is encrypted; check the path",
+        ),
+        Some(ErrorCode::DatabaseCorrupt) => (
+            ErrorKind::Other,
+            false,
+            "the database file is corrupt; restore a backup, or use `.recover` in the `sqlite3` shell",
+        ),
+        Some(ErrorCode::TooBig) => {
+            (ErrorKind::Refused, false, "the message is too large; send a smaller message")
         }
-        Some(ErrorCode::DatabaseCorrupt) => {
-            (ErrorKind::Other, false, "the file is damaged; restore a backup, or use `.recover` in `sqlite3`")
-        }
-        Some(ErrorCode::TooBig) => (ErrorKind::Refused, false, "the message is too large; send less"),
         Some(ErrorCode::ConstraintViolation) => (
             ErrorKind::Refused,
             false,
-            "a constraint or a trigger has refused the change; check those of the file",
+            "a constraint or trigger rejected the change; check the constraints and triggers in the database",
         ),
         Some(ErrorCode::SystemIoFailure) => (ErrorKind::Other, true, DISK),
         _ => (
             ErrorKind::Other,
             true,
-            "SQLite has failed; if a table of windlass is missing, run `windlass migrate`",
+            "SQLite reported an error; if a windlass table is missing, run `windlass migrate`",
         ),
     }
 }

@@ -77,8 +77,8 @@ fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) 
         return Err(Failure::Rejected(taken(operation, queue)));
     }
     if !schema::is_migrated(transaction.connection)? {
-        let text = "the tables are too old for keyed queues; run `windlass migrate` or `Broker::migrate`, while your \
-                    services keep running";
+        let text = "the database schema is too old for keyed queues; run `windlass migrate` or \
+                    `Broker::migrate` (your services can keep running)";
         return Err(Failure::Rejected(Error::new(ErrorKind::Unsupported, operation).with_message(text)));
     }
     transaction.connection.execute_batch(&expand(include_str!("keyed/schema.sql")))?;

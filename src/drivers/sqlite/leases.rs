@@ -264,7 +264,8 @@ impl Source {
                     token.attempt.saturating_add(1),
                     None,
                 )?;
-                let text = "the handler claimed the message, and did not commit `windlass_ack`";
+                let text =
+                    "the handler called `sqlite::claim`, but did not commit an insert into `windlass_ack`";
                 return Ok(Err(stale().with_message(text)));
             }
             Change::Requeue { properties } => {

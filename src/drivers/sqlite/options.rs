@@ -44,7 +44,8 @@ pub(crate) fn encode_path(mut settings: Settings) -> Result<Settings> {
     // Errors name the path, so it must not be the login of another kind of database.
     if rest.rsplit_once('@').is_some_and(|(start, _)| start.contains(':')) {
         return Err(invalid(
-            "SQLite has no login; write `sqlite://queue.db`, with `%40` for `@` in the path",
+            "a SQLite URL cannot contain a user or password; write `sqlite://queue.db`, and write any `@` in \
+             the path as `%40`",
         ));
     }
     settings.url = format!("sqlite:///{}", rest.replace('@', "%40").replace('#', "%23"));
@@ -56,7 +57,7 @@ impl Options {
         let Endpoint { mut url, tls, password_file, lease, publish_timeout, retention, .. } = endpoint;
         let has_login = url.user.is_some() || url.password.is_some() || password_file.is_some();
         if has_login || tls.is_some() || !url.hosts.is_empty() {
-            return Err(invalid("SQLite has no host, login or encryption; remove these settings"));
+            return Err(invalid("SQLite does not support host, login or TLS settings; remove them"));
         }
         let mode = match url.take("mode").as_deref() {
             None | Some("rwc" | "rw" | "ro" | "memory") if url.path == ":memory:" => Mode::Memory,
@@ -69,19 +70,22 @@ impl Options {
         };
         match url.take("cache").as_deref() {
             Some("shared") if mode == Mode::Memory => {
-                return Err(invalid("a database in memory cannot be shared; use a file, or remove `cache`"));
+                return Err(invalid("an in-memory database cannot be shared; use a file, or remove `cache`"));
             }
             None | Some("private" | "shared") => {}
             Some(_) => return Err(wrong_value("cache", "`private` or `shared`")),
         }
         if !matches!(url.take("immutable").as_deref(), None | Some("false" | "0")) {
-            return Err(invalid("queues change, so remove `immutable`; use `mode=ro` to only read them"));
+            return Err(invalid(
+                "the `immutable` parameter is not supported, because queues change; remove it, and use \
+                 `mode=ro` for read-only access",
+            ));
         }
         url.refuse_unknown("docs/brokers/sqlite.md")?;
         let path = match mode {
             Mode::Memory => ":memory:".into(),
             _ if url.path.is_empty() => {
-                return Err(invalid("the URL names no file; write `sqlite://queue.db`"));
+                return Err(invalid("the URL has no file path; write `sqlite://queue.db`"));
             }
             _ => std::path::absolute(&url.path)
                 .map_err(|error| invalid("cannot find the working directory").with_source(error))?,
@@ -121,11 +125,11 @@ mod tests {
     #[test]
     fn a_wrong_url_gets_the_fix() {
         for (url, fix) in [
-            ("sqlite://", "names no file"),
-            ("sqlite://user:secret@host/queue", "has no login"),
-            ("sqlite://user:a@b?secret@host/queue", "has no login"),
+            ("sqlite://", "has no file path"),
+            ("sqlite://user:secret@host/queue", "cannot contain a user or password"),
+            ("sqlite://user:a@b?secret@host/queue", "cannot contain a user or password"),
             ("sqlite://queue.db?mode=w", "`rwc`"),
-            ("sqlite://queue.db?tls=true", "remove these settings"),
+            ("sqlite://queue.db?tls=true", "TLS settings; remove them"),
             ("sqlite://queue.db?immutable=1", "`mode=ro`"),
             ("sqlite://queue.db?vfs=unix-none", "`vfs` is unknown"),
             ("sqlite://queue.db?lease_ms=999", "at least 1 s"),

@@ -83,7 +83,7 @@ impl NewRow {
 fn explain_old_schema(failure: Failure) -> Failure {
     match failure {
         Failure::Sqlite(error) if error.to_string().starts_with("no such table: windlass_keys") => {
-            let text = "the file has no table `windlass_keys`; run `windlass migrate` or `Broker::migrate`";
+            let text = "the table `windlass_keys` is missing; run `windlass migrate` or `Broker::migrate`";
             Failure::Rejected(Error::new(ErrorKind::Unsupported, "publish once").with_message(text))
         }
         failure => failure,

@@ -43,7 +43,7 @@ impl WorkerThread {
             drop(guards);
         }));
         let handle = spawned.map_err(|error| {
-            let text = "cannot start a thread; raise the limit for processes";
+            let text = "failed to start a thread; raise the limit on processes and threads (`ulimit -u`)";
             Error::new(ErrorKind::Other, "open").with_message(text).with_source(error)
         })?;
         let started =
@@ -85,7 +85,11 @@ impl Drop for WorkerThread {
 }
 
 fn warn_of_busy_file() {
-    tracing::warn!(target: LOG, "the file is still busy, and is closed in the background; keep its `-wal` file with it");
+    tracing::warn!(
+        target: LOG,
+        "the database is still busy, so it will be closed in the background; keep the `-wal` file together \
+         with the database file"
+    );
 }
 
 /// The workers that the main thread has started. They are stopped when it exits.

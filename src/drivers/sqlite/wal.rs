@@ -80,7 +80,11 @@ impl Wal {
             Err(Failure::Busy) => {}
             Err(failure) if !std::mem::replace(&mut self.has_failed, true) => {
                 let error = failure.explain("checkpoint", &self.path);
-                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "cannot shorten the write-ahead log");
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "failed to checkpoint the write-ahead log, so it may keep growing; windlass \
+                     will try again"
+                );
             }
             Err(failure) => {
                 tracing::debug!(target: LOG, ?failure, "still cannot shorten the write-ahead log")
@@ -101,7 +105,8 @@ impl Wal {
                 let error = failure.explain("checkpoint", &self.path);
                 tracing::warn!(
                     target: LOG, error = %Escaped(Chain(&error)),
-                    "cannot move the write-ahead log into the file; keep both together",
+                    "failed to checkpoint the write-ahead log, so it may still hold the latest messages; \
+                     keep the `-wal` file together with the database file",
                 );
             }
         }
@@ -129,7 +134,8 @@ impl Wal {
                     self.warn_at = 2 * size;
                     tracing::warn!(
                         target: LOG, file = %Escaped(self.path.display()), megabytes = size >> 20,
-                        "the write-ahead log grows, because another connection keeps a transaction open; end it",
+                        "the write-ahead log keeps growing, because another connection has a long-running \
+                         transaction; end that transaction",
                     );
                 }
                 return Ok(false);

@@ -114,7 +114,7 @@ async fn a_missing_dead_letter_queue_is_named_or_created_and_holds_up_no_retry()
     let logs = Logs::default();
     let _logging = log_to(logs.clone());
     let source = broker.source("orders").await.unwrap();
-    assert!(logs.text().contains("until queue \"orders.dlq\" exists"), "{}", logs.text());
+    assert!(logs.text().contains("\"orders.dlq\" does not exist, so dead letters"), "{}", logs.text());
 
     owner.batch_execute("SELECT windlass.publish('orders', 'a') FROM generate_series(1, 2)").await.unwrap();
     let (first, second) = (receive(&source).await.receipt, receive(&source).await.receipt);

@@ -208,7 +208,7 @@ async fn functions_that_the_released_script_has_replaced_are_noticed_and_restore
     broker.source("orders").await.unwrap();
     client.batch_execute(released::SCHEMA).await.unwrap();
     broker.source("orders").await.unwrap();
-    assert_eq!((logs.count(WARNING), logs.count("has replaced")), (1, 1), "{}", logs.text());
+    assert_eq!((logs.count(WARNING), logs.count("has overwritten")), (1, 1), "{}", logs.text());
     assert_fails(broker.publish("missing", "a").await, ErrorKind::Unroutable, "missing");
     client.batch_execute("BEGIN; SELECT windlass.publish_value('orders', 'a')").await.unwrap();
     assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 5), (5, 5)]);
@@ -228,7 +228,7 @@ async fn an_open_source_notices_replaced_functions_at_its_next_look() {
     // A lost connection brings the look forward.
     assert!(end_sessions(&client, "application_name", "looked").await);
     tokio::select! {
-        () = until("the source warns", async || logs.count("has replaced") == 1) => {}
+        () = until("the source warns", async || logs.count("has overwritten") == 1) => {}
         () = async { loop { source.receive().await.unwrap_err(); } } => {}
     }
 }
@@ -264,7 +264,9 @@ async fn only_the_owner_or_an_administrator_migrates_and_the_owner_keeps_everyth
     client.batch_execute("ALTER DATABASE keeper OWNER TO keeper; CREATE ROLE stranger LOGIN").await.unwrap();
     let stranger = windlass::open(&owner.replace("keeper@", "stranger@")).await.unwrap();
     let owner = create_released(&owner).await;
-    assert!(!assert_fails(stranger.migrate().await, ErrorKind::Refused, "role that owns").is_transient());
+    assert!(
+        !assert_fails(stranger.migrate().await, ErrorKind::Refused, "connect as the owner").is_transient()
+    );
 
     client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '7s'; {SCHEMA}")).await.unwrap();
     client.query_one("SELECT WHERE current_setting('lock_timeout') = '7s'", &[]).await.unwrap();

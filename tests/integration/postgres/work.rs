@@ -237,7 +237,7 @@ async fn a_source_looks_again_after_a_lost_connection() {
         until("it polls", async || calls(&owner, POLLS).await > 0).await;
         owner.batch_execute("DELETE FROM windlass.queues WHERE name = 'orders.dlq'").await.unwrap();
         crate::end_sessions(&owner, "usename", "worker").await;
-        until("it warns", async || logs.count("until queue \"orders.dlq\" exists") == 1).await;
+        until("it warns", async || logs.count("\"orders.dlq\" does not exist, so dead letters") == 1).await;
     };
     tokio::select! {
         () = until("a message arrives", async || source.receive().await.is_ok()) => panic!("the queue is empty"),

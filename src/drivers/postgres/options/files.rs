@@ -33,7 +33,10 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
         Ok(text) => String::from_utf8_lossy(&text).lines().find_map(|line| password_in(line, wanted)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
-            tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "ignoring the password file of PostgreSQL");
+            tracing::warn!(
+                target: "windlass::postgres", error = %Escaped(&error),
+                "ignoring the PostgreSQL password file"
+            );
             None
         }
     }
@@ -42,7 +45,7 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
 fn read_private(file: &Path) -> io::Result<Vec<u8>> {
     #[cfg(unix)]
     if std::os::unix::fs::MetadataExt::mode(&fs::metadata(file)?) & 0o077 != 0 {
-        return Err(io::Error::other("other users have access to it; run `chmod 600` on it"));
+        return Err(io::Error::other("the file is accessible to other users; run `chmod 600` on it"));
     }
     fs::read(file)
 }

@@ -39,7 +39,7 @@ pub(super) fn read(parameters: &Parameters) -> Result<Vec<Host>> {
         return Err(parameters.refuse("hostaddr", "must have one address for each host"));
     }
     if ports.len() > 1 && ports.len() != count {
-        return Err(parameters.refuse("port", "must have one port, or one for each host"));
+        return Err(parameters.refuse("port", "must have either a single port or one port for each host"));
     }
     let items =
         |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));

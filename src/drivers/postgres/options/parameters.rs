@@ -82,8 +82,12 @@ impl Parameters {
         for (name, variable) in found {
             let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
             if let Some(reason) = all.reason_to_ignore(name, &value) {
-                let fix = format!("unset it, or add `{name}` to the URL");
-                tracing::warn!(target: "windlass::postgres", "ignoring `{variable}`, because {reason}; {fix}", variable = Escaped(&variable), reason = Escaped(&reason), fix = Escaped(&fix));
+                let fix = format!("unset the variable, or add `{name}` to the URL");
+                tracing::warn!(
+                    target: "windlass::postgres",
+                    "ignoring the environment variable `{variable}`, because {reason}; {fix}",
+                    variable = Escaped(&variable), reason = Escaped(&reason), fix = Escaped(&fix)
+                );
             } else {
                 of_variables.insert(name, (value, Some(variable)));
             }
@@ -97,14 +101,14 @@ impl Parameters {
     fn reason_to_ignore(&self, name: &str, value: &str) -> Option<&'static str> {
         let has = |name| self.get(name).is_some();
         let is_complete = (has("host") || has("hostaddr")) && has("user");
-        let of_url = is_complete.then_some("the URL has a host and a user");
+        let of_url = is_complete.then_some("the URL already specifies a host and a user");
         match name {
             "dbname" | "hostaddr" | "options" | "port" | "service" | "target_session_attrs" => of_url,
-            "sslmode" if foreign::is_same(value, "disable") || foreign::is_same(value, "allow") => {
-                of_url.or((has("sslrootcert") || has("sslaccept")).then_some("the URL expects a certificate"))
-            }
+            "sslmode" if foreign::is_same(value, "disable") || foreign::is_same(value, "allow") => of_url
+                .or((has("sslrootcert") || has("sslaccept"))
+                    .then_some("the URL asks for certificate verification")),
             "sslrootcert" if value != "system" && !Path::new(value).exists() => {
-                Some("its file does not exist")
+                Some("it points to a file that does not exist")
             }
             _ => None,
         }
@@ -190,7 +194,7 @@ impl Parameters {
                 Some(name) => self.add(name, value.trim().to_owned()),
                 None if foreign::is_ignored(name.trim(), value) => {}
                 None => {
-                    let fix = "write `name=value` with a parameter of libpq";
+                    let fix = "write `name=value`, where the name is a libpq parameter";
                     return Err(invalid(format!("line {line} of the service file is invalid; {fix}")));
                 }
             }

@@ -61,7 +61,8 @@ impl Security {
         match ["sslcrl", "sslcrldir"].into_iter().find(|name| parameters.get(name).is_some()) {
             Some(name) if security.checks_certificate() => Err(parameters.refuse(
                 name,
-                "revocation lists are not supported; remove it, and set `sslrootcert` to the certificate of the server",
+                "certificate revocation lists are not supported; remove this setting, and set `sslrootcert` \
+                 to the server's own certificate",
             )),
             _ => Ok(security),
         }
@@ -149,14 +150,17 @@ fn with_identity(tls: Tls, parameters: &Parameters) -> Result<Tls> {
         || parameters.is_explicit("sslkey");
     // These files may belong to another program, and the server may need no certificate.
     if !is_explicit && let Err(error) = Encryption::load(&identity, Trust::FileAndSystem) {
-        tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "ignoring the default client certificate");
+        tracing::warn!(
+            target: "windlass::postgres", error = %Escaped(&error),
+            "ignoring the default client certificate, because it cannot be loaded"
+        );
         return Ok(tls);
     }
     let tls = tls.or(Tls { verify: None, ..identity });
     if tls.key_file.is_none() {
         // In Prisma, `sslcert` is the certificate of the server.
-        let text =
-            "a client certificate needs `sslkey`; for the certificate of the server, use `sslrootcert`";
+        let text = "a client certificate also requires `sslkey`; if this is the server's certificate, set \
+                    `sslrootcert` instead";
         return Err(parameters.refuse("sslcert", text));
     }
     Ok(tls)

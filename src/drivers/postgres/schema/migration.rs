@@ -66,7 +66,7 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
     built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
         error.with_context(
             "step",
-            "building the index for keyed queues; plain queues work, so migrate again later",
+            "building the index for keyed queues; other queues already work, so migrate again later",
         )
     })?;
     let has_changed = !matches!(found, Found::Current(_));
@@ -80,7 +80,8 @@ async fn build_index(connection: &Connection) -> Result<()> {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",
-                "building the index for keyed queues, which waits for all open transactions, and holds up none"
+                "building the index for keyed queues; this waits for all open transactions to end, but does \
+                 not block them"
             );
             for statement in [DROP_INDEX, CREATE_INDEX] {
                 connection.query_with(MIGRATE, &Profile::bare(HOUR), statement, &[]).await?;
@@ -99,7 +100,8 @@ async fn remaining_steps(connection: &Connection, has_changed: bool) -> Result<V
         let missing: Option<&str> = row.get(1);
         if has_changed {
             steps.push(format!(
-                "migrate each subscriber of publication {name}, which cannot apply changes until then"
+                "migrate each subscriber of publication {name}; a subscriber cannot apply changes until \
+                 it is migrated"
             ));
         }
         if let Some(tables) = missing {
