@@ -43,7 +43,7 @@ const BATCH: usize = 500;
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     if endpoint.compression != Compression::None {
         return Err(Error::new(ErrorKind::Unsupported, "open").with_message(
-            "BullMQ cannot use the setting `payload_compression`, because workers for Node read the data of a job as JSON; \
+            "BullMQ does not support `payload_compression`, because Node.js workers read job data as JSON; \
              remove the setting",
         ));
     }

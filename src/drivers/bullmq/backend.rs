@@ -77,8 +77,11 @@ impl BullBackend {
     async fn destination(&self, name: &str) -> Result<Queue> {
         let queue = self.find("publish", name, &SourceOptions::default()).await?;
         if queue.part == Part::Failed {
-            let text =
-                format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
+            let text = format!(
+                "cannot publish to {name:?}, because it is a view of the failed jobs in {:?}; publish to \
+                 that queue instead",
+                queue.name
+            );
             return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
         }
         Ok(queue)

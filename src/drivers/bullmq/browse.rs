@@ -93,7 +93,9 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
 
 fn key(job: &Stored, due: Option<u64>) -> Key {
     match (&job.scheduler, due) {
-        (_, Some(0)) => Key::Fixed("a parent of a flow waits for its children; finish or delete those first"),
+        (_, Some(0)) => Key::Fixed(
+            "the job is a flow parent that is waiting for its children; finish or delete the children first",
+        ),
         // Taking that job plans the next one, so its deletion would end the schedule.
         (Some(_), _) if job.is_first_attempt() => {
             Key::Fixed("the job belongs to a job scheduler; change or remove the scheduler in BullMQ")

@@ -43,7 +43,9 @@ pub(super) async fn look(
     {
         findings.block(
             "pause",
-            format!("the queue is paused, with waiting jobs: {count}; call `queue.resume()` in Node"),
+            format!(
+                "the queue is paused (waiting jobs: {count}); resume it with `queue.resume()` in Node.js"
+            ),
         );
     }
     let looked = risks.look(operation, &queue.connection, &queue.meta, &mut findings).await;
@@ -72,7 +74,8 @@ pub(super) async fn is_limited(queue: &Queue, operation: &'static str) -> Result
 /// Checks the first server of a broker, which may only publish.
 pub(super) fn check_server(profile: &Profile) -> Result<()> {
     if profile.may_evict_queues() {
-        let text = "Redis deletes jobs when its memory is full; set `maxmemory-policy noeviction`";
+        let text = "the Redis eviction policy can delete jobs when memory is full; set \
+                    `maxmemory-policy noeviction`";
         return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
     }
     Ok(())
@@ -85,7 +88,8 @@ fn check_permissions(queue: &Queue, operation: &'static str, failed: &[(String, 
     if rules.is_empty() {
         return Ok(());
     }
-    let text = format!("the user lacks access rules; add `~{} {}`", queue.key("*"), rules.join(" "));
+    let text =
+        format!("the user lacks permissions; add `~{} {}` to its ACL rules", queue.key("*"), rules.join(" "));
     let error = Error::new(ErrorKind::Refused, operation).with_message(text).with_transient(false);
     Err(queue.explain(error.for_missing_permission()))
 }

@@ -94,7 +94,10 @@ impl BullDriver {
     /// Delays a run without a successor. Handling it would end its schedule.
     async fn put_off(&self, message: Message, job: Job, error: &Error) {
         let id = job.id().to_owned();
-        tracing::error!(target: LOG, id, error = %Escaped(Chain(error)), "cannot plan the next run, so this one waits");
+        tracing::error!(
+            target: LOG, id, error = %Escaped(Chain(error)),
+            "failed to add the job scheduler's next job, so this job is postponed for 10 s"
+        );
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
             tracing::debug!(target: LOG, id, error = %Escaped(Chain(&error)), "the run returns when its lock ends");
@@ -108,8 +111,9 @@ impl BullDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue.name, strategy = %Escaped(strategy),
-                "only Node can run a custom backoff, so such jobs get the delays of the retry policy, or 1 s to 30 s \
-                 if it has none; use the type `fixed` or `exponential` for the same delays in both"
+                "windlass cannot run a custom backoff strategy, so these jobs use the retry policy's delays \
+                 (1 s to 30 s if it has none); use a `fixed` or `exponential` backoff to get the same delays \
+                 as in Node.js"
             );
         }
     }

@@ -122,7 +122,10 @@ impl Job {
         let decode = |(child, result): (String, Bytes)| match unicode::parse(&result) {
             Ok(result) => Ok((child, result)),
             Err(error) => Err(Error::new(ErrorKind::Invalid, OPERATION)
-                .with_message("a result has another type; `serde_json::Value` reads all")
+                .with_message(
+                    "a child's return value does not match the requested type; use `serde_json::Value` to \
+                     read any value",
+                )
                 .with_context("child", child)
                 .with_source(error)),
         };

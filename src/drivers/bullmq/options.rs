@@ -26,7 +26,7 @@ pub(super) fn read(mut endpoint: Endpoint) -> Result<(Options, server::Options)>
     let url = &mut endpoint.url;
     let prefix = url.take("prefix").unwrap_or_else(|| "bull".into());
     if prefix.is_empty() || prefix.chars().any(char::is_control) {
-        return Err(wrong_value("prefix", "a text without control characters, such as `bull`"));
+        return Err(wrong_value("prefix", "a non-empty string without control characters, such as `bull`"));
     }
     let keep_completed = url.take_as("keep_completed", "a number of jobs")?;
     url.scheme = url.scheme.replacen("bullmq", "redis", 1);

@@ -40,8 +40,9 @@ const NOT_INHERITED: [&str; 15] = [
 ];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const NEW_JOB: &str = "a copy is a new job, with a new id and `timestamp`; it keeps its name, data and options, \
-        except `jobId`, `deduplication`, `delay`, `lifo`, and those of flows and schedulers";
+    const NEW_JOB: &str = "each copy is a new job, with a new id and `timestamp`; it keeps the original's \
+                           name, data and options, except `jobId`, `deduplication`, `delay`, `lifo`, and the \
+                           flow and scheduler options";
     if matches!(command, Copying::Move | Copying::Import) { vec![NEW_JOB] } else { Vec::new() }
 }
 
@@ -126,7 +127,10 @@ impl JobOptions {
 
     fn to_json(&self, delay: Duration) -> Result<Value> {
         if self.priority > LAST_PRIORITY {
-            return Err(invalid(format!("the priority is {}; use at most {LAST_PRIORITY}", self.priority)));
+            return Err(invalid(format!(
+                "priority {} is too large; use at most {LAST_PRIORITY}",
+                self.priority
+            )));
         }
         let time = |time: Duration| milliseconds(time.min(LONGEST_WAIT));
         let mut options = json!({ "attempts": self.attempts });
@@ -174,7 +178,7 @@ fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()>
         None => message.kind().unwrap_or(Message::DEFAULT_JOB_NAME).to_owned(),
         Some(HeaderValue::Text(name)) => name,
         Some(_) => {
-            return Err(invalid(format!("the header `{NAME}` is no text; set it to the name of the job")));
+            return Err(invalid(format!("the `{NAME}` header is not a string; set it to the job name")));
         }
     };
     command.arg(name);

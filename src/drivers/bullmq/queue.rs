@@ -45,9 +45,11 @@ impl Queue {
     pub(super) fn check_name(&self, operation: &'static str, in_cluster: bool) -> Result<()> {
         let tag = self.meta.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
         let text = if self.name.contains(':') {
-            "BullMQ allows no colon in the name of a queue; move the first part to the parameter `prefix`"
+            "BullMQ does not allow a colon in a queue name; move the part before the colon to the \
+             `prefix` parameter"
         } else if in_cluster && tag.is_none_or(|(tag, _)| tag.is_empty()) {
-            "the keys of a queue need one slot of the cluster; put the name or the `prefix` in braces, such as `{bull}`"
+            "in Redis Cluster, a queue's keys must share a hash slot; put the queue name or the `prefix` in \
+             braces, such as `{bull}`"
         } else {
             return Ok(());
         };
@@ -81,9 +83,10 @@ impl Queue {
                 let text = format!("{reply}; see the permissions in `docs/brokers/bullmq.md`");
                 error.with_message(text).with_context("keys", self.key("*"))
             }
-            Some(reply) if reply.has(&["WRONGTYPE"]) => {
-                error.with_message("a key of the queue has another type; choose another name or `prefix`")
-            }
+            Some(reply) if reply.has(&["WRONGTYPE"]) => error.with_message(
+                "a Redis key for this queue already exists with the wrong type; choose another queue \
+                 name or `prefix`",
+            ),
             _ => error,
         };
         let is_transient = may_pass(&error);

@@ -23,7 +23,7 @@ pub(super) struct Run {
 pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) -> Result<Option<Run>, String> {
     let repeat = &options["repeat"];
     if !repeat.is_object() {
-        return Err("its job has no option `repeat`".into());
+        return Err("its job has no `repeat` option".into());
     }
     let (count, end) = (integer(&repeat["count"]).unwrap_or(0).saturating_add(1), time(&repeat["endDate"]));
     if integer(&repeat["limit"]).is_some_and(|limit| count > limit) || end.is_some_and(|end| now > end) {
@@ -80,7 +80,7 @@ impl Calendar {
         let parser =
             CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
         let cron = parser.build().parse(&expand(pattern));
-        let cron = cron.map_err(|error| format!("its pattern {pattern:?} is unknown ({error})"))?;
+        let cron = cron.map_err(|error| format!("its pattern {pattern:?} is not supported ({error})"))?;
         let zone = match zone.filter(|zone| !zone.is_empty()) {
             Some(name) => TimeZone::get(name).map_err(|_| format!("its time zone {name:?} is unknown"))?,
             None => TimeZone::system(),

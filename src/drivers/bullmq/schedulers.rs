@@ -9,10 +9,10 @@ use super::scripts;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
-const ADVICE: &str =
-    "replace it with `upsertJobScheduler` and a cron pattern, or leave this queue to workers for Node";
+const ADVICE: &str = "replace it using `upsertJobScheduler` and a cron pattern, or leave this queue to \
+                      Node.js workers";
 
-pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a format that BullMQ 6 no longer has";
+pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a legacy format that BullMQ 6 has removed";
 
 /// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a worker for Node can do that.
 pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
@@ -40,7 +40,7 @@ pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
 }
 
 pub(super) fn cannot_continue(scheduler: &str, problem: &str) -> String {
-    format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}")
+    format!("cannot run the job scheduler {scheduler:?}, because {problem}; {ADVICE}")
 }
 
 pub(super) fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {

@@ -60,7 +60,8 @@ impl Step {
             "failed child" => None,
             _ => return None,
         };
-        let text = format!("job {id} cannot complete, because a child is unfinished or has failed");
+        let text =
+            format!("job {id} cannot complete, because one of its child jobs is unfinished or has failed");
         let cause = Cause::new("failed").with_detail(text);
         Some(match delay {
             Some(delay) => Self::Retry { attempts, delay, cause: Some(cause) },
@@ -152,7 +153,11 @@ fn report_blocked(queue: &Queue, job: &Job, step: &Step) {
     if let Step::Fail { attempts, cause } = step {
         return log::dead_lettered(queue, id, *attempts, cause);
     }
-    tracing::warn!(target: LOG, queue, id, "an acked job has failed, because a child is unfinished or has failed");
+    tracing::warn!(
+        target: LOG, queue, id,
+        "a parent job was acked but cannot complete, because one of its child jobs is unfinished or has \
+         failed; the job will be retried"
+    );
 }
 
 async fn run(queue: &Queue, keep_completed: Option<u32>, steps: &[(&Job, Step)]) -> Result<Vec<String>> {

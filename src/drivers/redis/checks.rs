@@ -55,7 +55,8 @@ impl Checks {
                 match check_writable(operation, chosen).await {
                     // An open source still handles the good messages.
                     Err(error) if !is_first && (is_denial(&error) || error.kind() == ErrorKind::NotFound) => {
-                        findings.warn("chosen dead-letter queue", format!("dead-lettering fails: {error}"));
+                        findings
+                            .warn("chosen dead-letter queue", format!("dead-lettering will fail: {error}"));
                         is_permitted = false;
                     }
                     checked => checked?,
@@ -67,7 +68,8 @@ impl Checks {
         if joined.is_held_back {
             findings.warn(
                 "unused group",
-                "entries stay until the group `windlass` has read them; if it is unused, remove it with `XGROUP DESTROY`",
+                "acked entries are not deleted until the consumer group `windlass` has also read them; if \
+                 that group is unused, remove it with `XGROUP DESTROY`",
             );
         }
         if joined.lacks_dead_letters {
@@ -75,7 +77,8 @@ impl Checks {
                 .warn("dead-letter queue", "the dead-letter queue is missing; create it with `create_queue`");
         }
         if joined.is_ahead {
-            let text = "the position of the group is in the future, so it skips new entries; move it back with `XGROUP SETID`";
+            let text = "the consumer group's last delivered ID is in the future, so the group skips new \
+                        entries; move it back with `XGROUP SETID`";
             findings.block("position", text);
         }
         let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;
@@ -92,11 +95,14 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
     if rules.is_empty() {
         return Ok(true);
     }
-    let text = format!("the user lacks permissions; add `{}` to its access rules", rules.join(" "));
+    let text = format!("the user lacks permissions; add `{}` to its ACL rules", rules.join(" "));
     match queue.run::<(bool, bool)>(operation, &queue.short_script(&scripts::OWNER, &[])).await {
         Ok((false, _)) if rules == ["+xtrim"] => Ok(true),
         Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
-            findings.warn("permissions", format!("retries, leases or a second group can fail: {text}"));
+            findings.warn(
+                "permissions",
+                format!("retries, lease handling or a second consumer group may fail, because {text}"),
+            );
             Ok(false)
         }
         Err(error) if !is_denial(&error) => Err(error),

@@ -17,15 +17,16 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
     if let Some(first) = skipped {
         tracing::warn!(
             target: LOG, queue = name, group, first,
-            "the group has passed entries that windlass has not acked, so they are not delivered; if that is intended, \
-             delete them, or else move the group back with `XGROUP SETID`"
+            "the consumer group has skipped entries that windlass never acked, so they will not be \
+             delivered; if that is intended, delete them; otherwise, move the group back with `XGROUP SETID`"
         );
     }
     if let Some(consumer) = deleted {
         tracing::warn!(
             target: LOG, queue = name, group, consumer,
-            "a consumer of windlass was deleted, so any entries that a crashed process has left pending are not delivered \
-             again; exclude this name from `XGROUP DELCONSUMER`, because all sources with the same lease share it"
+            "a windlass consumer was deleted from the group, so entries that a crashed process left pending \
+             will not be redelivered; do not run `XGROUP DELCONSUMER` on this consumer, because all sources \
+             with the same lease share it"
         );
     }
     match problem.as_deref().map(Reply::new) {
@@ -43,7 +44,7 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
 pub(super) fn report_restored(queue: &Queue, count: u64) {
     tracing::warn!(
         target: LOG, queue = queue.name, count,
-        "messages in flight were removed from their group, and were restored; run `XGROUP DELCONSUMER` only for a \
-         consumer without pending entries"
+        "restored in-flight messages that had been removed from their consumer group; run \
+         `XGROUP DELCONSUMER` only on consumers that have no pending entries"
     );
 }

@@ -92,7 +92,8 @@ impl Group {
         if is_lost {
             tracing::warn!(
                 target: LOG, queue = queue.name, group = queue.group, after = created_at,
-                "the group was missing, and was created again; stop its consumers before you remove it"
+                "the consumer group was missing, so windlass created it again; to remove a group \
+                 permanently, stop its consumers first"
             );
         }
         if is_foreign {

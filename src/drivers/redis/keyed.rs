@@ -16,10 +16,10 @@ use crate::error::{Error, ErrorKind, Result};
 
 const CONVERT: &str = "convert queue";
 
-const SHARED: &str = "the stream has other groups than `windlass`, or belongs to another program; create a keyed queue, \
-    and move the messages to it";
-const BUSY: &str = "messages are still in flight after a whole lease, so nothing has changed; stop the consumers, or convert \
-    the queue with a longer `lease_ms` in the URL";
+const SHARED: &str = "the stream has consumer groups other than `windlass`, or was created by another \
+                      application; create a new keyed queue, and move the messages to it";
+const BUSY: &str = "messages were still in flight after waiting for one lease, so the queue was not \
+                    converted; stop the consumers, or try again with a longer `lease_ms` in the URL";
 
 /// The pause while a conversion waits for the messages in flight.
 const PAUSE: Duration = Duration::from_millis(50);

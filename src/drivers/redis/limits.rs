@@ -81,8 +81,8 @@ impl Limits {
         if is_new && let Some(omitted) = self.restrictions.admit(now) {
             tracing::warn!(
                 target: LOG, omitted = (omitted > 0).then_some(omitted), limit = %Escaped(name), key = %Escaped(pause_key),
-                "this user may not read the pause of the shared limit, so its calls ignore pauses; see the permissions in \
-                 `docs/brokers/redis.md`"
+                "the user lacks the permission to read the shared limit's pause key, so this process will \
+                 ignore pauses; see the permissions in `docs/brokers/redis.md`"
             );
         }
     }

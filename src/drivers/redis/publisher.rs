@@ -125,8 +125,13 @@ fn fields<'a>(
     fields.extend(properties.map(|properties| (&b"properties"[..], properties.as_bytes())));
     let fields = restored.map_or(fields, message::arguments);
     let size = fields.iter().map(|(_, value)| value.len()).sum();
-    check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
-        .map_err(|error| queue.explain(error))?;
+    check_size(
+        "publish",
+        size,
+        MAX_ENTRY_BYTES,
+        "send a smaller message, because Redis does not support larger stream entries",
+    )
+    .map_err(|error| queue.explain(error))?;
     Ok(fields)
 }
 

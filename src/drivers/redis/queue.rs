@@ -96,7 +96,8 @@ impl Queue {
             }
             _ if Reply::of(&error).is_some_and(|reply| reply.text().starts_with("KEYED ")) => {
                 let text = format!(
-                    "queue {:?} is keyed, so it has only the default group; remove the option `group`",
+                    "queue {:?} is keyed, so it supports only the default consumer group; remove the \
+                     `group` option",
                     self.name
                 );
                 return Error::new(ErrorKind::Unsupported, error.operation()).with_message(text);
@@ -144,7 +145,8 @@ impl Queue {
     pub(super) fn warn_of_growth(&self) {
         tracing::warn!(
             target: LOG, queue = self.name, key = self.stream.trim(),
-            "another program has created this stream, so acked entries stay; trim it there, or set this key to `yes`"
+            "this stream was not created by `create_queue`, so windlass will not delete acked entries; trim \
+             the stream yourself, or set its `.trim` key to `yes` to let windlass delete them"
         );
     }
 

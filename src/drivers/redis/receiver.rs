@@ -269,7 +269,7 @@ impl Receiver {
 
     fn unpack(&self, part: &[u8]) -> Result<Vec<Entry>> {
         message::unpack(part).ok_or_else(|| {
-            let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
+            let text = "the server's `cmsgpack` library returned invalid data; use Redis 6.2 or later";
             self.queue.explain(Error::new(ErrorKind::Other, "receive").with_message(text))
         })
     }
@@ -281,8 +281,8 @@ impl Receiver {
                 let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| message::text(name)).collect();
                 tracing::warn!(
                     target: LOG, queue = name, ?fields,
-                    "an entry has no body; set `SourceOptions::body` to `Body::Field` with one of its fields, or to \
-                     `Body::AllFields`"
+                    "a stream entry has no body field; set `SourceOptions::body` to `Body::Field` with one \
+                     of the entry's fields, or to `Body::AllFields`"
                 );
             });
         }

@@ -49,13 +49,13 @@ fn warn(queue: &Queue, obstacle: &str) {
     match obstacle.strip_prefix("group ") {
         Some(group) => tracing::warn!(
             target: LOG, queue = queue.name, group,
-            "dead letters beyond the limits stay until another group has acked them; if it is unused, remove it with \
-             `XGROUP DESTROY`"
+            "dead letters that exceed the retention limits are not deleted until another consumer group has \
+             acked them; if that group is unused, remove it with `XGROUP DESTROY`"
         ),
         None => tracing::warn!(
             target: LOG, queue = queue.name, key = queue.stream.trim(),
-            "the limits for dead letters do not apply to the stream of another program; trim it there, or set this key \
-             to `yes`"
+            "the dead-letter retention limits do not apply, because another application created this stream; \
+             trim the stream yourself, or set its `.trim` key to `yes` to apply them"
         ),
     }
 }

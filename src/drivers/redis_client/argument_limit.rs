@@ -45,7 +45,12 @@ impl ArgumentLimit {
     /// Refuses an argument above the current limit of a server, which an operator may have raised.
     pub(super) async fn check(&self, operation: &'static str, link: &Link, size: usize) -> Result<()> {
         let limit = self.read(operation, link).await?;
-        check_size(operation, size, limit, "send less, or raise `proto-max-bulk-len` of the server")
+        check_size(
+            operation,
+            size,
+            limit,
+            "send a smaller message, or raise the server's `proto-max-bulk-len`",
+        )
     }
 }
 

@@ -58,7 +58,7 @@ impl Link {
             if ended.run_until_cancelled(Box::pin(all.failover(&host))).await.is_none() {
                 return reporter.lose(closed());
             }
-            reporter.lose(closed().with_message("a Sentinel names another primary"));
+            reporter.lose(closed().with_message("a Sentinel reported a new primary"));
             replacement.cancel();
         });
         Ok(Self {
@@ -129,7 +129,7 @@ impl Drop for Link {
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
         } else if self.silence.is_cancelled() {
-            self.watch.lose(closed().with_message("the server does not answer on another connection"));
+            self.watch.lose(closed().with_message("the server stopped responding on another connection"));
         } else {
             self.watch.end();
         }

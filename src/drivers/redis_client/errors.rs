@@ -64,15 +64,21 @@ impl Reply {
             // The connection ends. The name of a replica may lead to the new primary by now.
             new(ErrorKind::Disconnected)
         } else if self.has(&["WRONGTYPE"]) {
-            lasting("a key has another type, and a queue must be a stream; choose another name")
+            lasting(
+                "a Redis key for this queue already exists with the wrong type (a queue must be a stream); \
+                 choose another queue name",
+            )
         } else if self.has(&["CROSSSLOT"]) {
-            let text = "the keys of the queue are in several slots; use braces only around a hash tag";
+            let text = "the queue's keys map to different hash slots; use braces in a queue name only \
+                        around a hash tag";
             new(ErrorKind::Invalid).with_message(text)
         } else if self.says(&["DB index", "SELECT is not allowed"]) {
-            new(ErrorKind::Invalid).with_message("the server has no such database; use database 0")
+            new(ErrorKind::Invalid)
+                .with_message("the server does not have this database number; use database 0")
         } else if self.says(&["Pending Entries List limit"]) {
-            let text = "the server limits the unacked messages that all consumers of a group hold together; lower \
-                        `max_prefetch`, or on a keyed queue shorten the backlog, all of which counts";
+            let text = "the consumer group has reached the server's limit on pending entries; lower \
+                        `max_prefetch`, or reduce the backlog if the queue is keyed (its waiting messages \
+                        count as pending)";
             new(ErrorKind::Refused).with_message(text)
         } else {
             // Transient: `LOADING`, `BUSY`, `OOM`, `MISCONF`, `NOREPLICAS`, `CLUSTERDOWN`, and the quota of a host.

@@ -55,7 +55,7 @@ impl Options {
     pub(crate) fn new(mut endpoint: Endpoint, trust: Trust, forms: Forms) -> Result<Self> {
         let lease = endpoint.lease.unwrap_or(DEFAULT_LEASE).min(LONGEST_WAIT);
         if lease < Duration::from_secs(1) {
-            return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
+            return Err(invalid(format!("a lease of {lease:?} is too short; use at least 1 s")));
         }
         take_tls(&mut endpoint)?;
         let url = &mut endpoint.url;
@@ -66,22 +66,23 @@ impl Options {
                 url.hosts = vec![Host { name: format!("/{}", take(&mut url.path)), port: None }];
                 None
             }
-            _ => return Err(invalid(format!("the scheme is unknown; {}", forms.plain))),
+            _ => return Err(invalid(format!("the URL scheme is unknown; {}", forms.plain))),
         };
         let port = if sentinel.is_some() { 26379 } else { 6379 };
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
         if hosts.is_empty() {
-            return Err(invalid(format!("there is no host; {}", forms.plain)));
+            return Err(invalid(format!("the URL has no host; {}", forms.plain)));
         }
         if endpoint.tls.is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
-            return Err(invalid("a Unix socket cannot be encrypted; remove the settings for TLS"));
+            return Err(invalid("TLS is not supported on a Unix socket; remove the TLS settings"));
         }
         let database = take_database(url, forms)?;
         let replicas = url.take_as("wait_for_replicas", "a number of replicas")?.unwrap_or(0);
         take_rest(url, forms);
         if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
             return Err(invalid(format!(
-                "an unknown parameter asks for encryption; use `{}://`, or remove the parameter",
+                "an unknown parameter appears to ask for encryption, but TLS is not enabled; use `{}://`, or \
+                 remove the parameter",
                 forms.encrypted
             )));
         }
@@ -136,7 +137,7 @@ fn take_sentinel(url: &mut Url, forms: Forms) -> Result<Sentinel> {
     let path = take(&mut url.path);
     let (service, database) = path.split_once('/').unwrap_or((&path, ""));
     if service.is_empty() {
-        return Err(invalid(format!("the name of the service is missing; {}", forms.sentinel)));
+        return Err(invalid(format!("the Sentinel service name is missing; {}", forms.sentinel)));
     }
     url.path = database.into();
     let login = Credentials { user: url.take("sentinel_username"), password: url.take("sentinel_password") };
@@ -152,7 +153,11 @@ fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
         path => path,
     };
     if parameter.as_ref().is_some_and(|parameter| parameter != database) {
-        tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {}", forms.plain);
+        tracing::warn!(
+            target: LOG,
+            "ignoring the URL's `db` or `database` parameter, because the path selects the database; {}",
+            forms.plain
+        );
     }
     database.parse().map_err(|_| invalid(format!("the database is not a number; {}", forms.plain)))
 }
@@ -173,6 +178,6 @@ fn take_rest(url: &mut Url, forms: Forms) {
     if let Err(error) = url.refuse_unknown(forms.page).map_err(|error| url.clarity.conceal(error)) {
         // After a plain `&`, the rest of a password looks like a parameter.
         let reason = error.message().filter(|_| !has_pass);
-        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter of the URL");
+        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter in the URL");
     }
 }

@@ -75,8 +75,9 @@ impl Replicas {
 /// Returns an error if the user may not wait for replicas. Otherwise, each publish would add its message, and then fail.
 pub(super) async fn check_wait(session: &Session) -> Result<()> {
     match session.ask::<()>(cmd("WAIT").arg(0).arg(1)).await {
-        Err(error) if is_denial(&error) => Err(error
-            .with_message("`wait_for_replicas` needs the command `WAIT`; add `+wait` to the access rules")),
+        Err(error) if is_denial(&error) => Err(error.with_message(
+            "`wait_for_replicas` requires the `WAIT` command; add `+wait` to the user's ACL rules",
+        )),
         // A replica refuses the command, but redirects to its primary in a cluster.
         result => optional(result).map(drop),
     }

@@ -98,7 +98,10 @@ impl Sentinel {
             login = session.log_in(&access.login).await;
         }
         login.map_err(|error| match is_refused(&error) {
-            true => error.with_message("set the login of the Sentinels with `sentinel_password`"),
+            true => error.with_message(
+                "the Sentinel refused the login; set its credentials with `sentinel_password` and, if \
+                 needed, `sentinel_username`",
+            ),
             false => error,
         })?;
         let primary = self.primary(&session).await?;
@@ -109,8 +112,10 @@ impl Sentinel {
         let found: Option<(String, u16)> =
             session.ask(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&self.service)).await?;
         found.map(|(name, port)| Address { name, port }).ok_or_else(|| {
-            let text =
-                format!("the service {:?} is unknown; `SENTINEL MASTERS` lists the names", self.service);
+            let text = format!(
+                "the Sentinel does not know the service {:?}; list the valid names with `SENTINEL MASTERS`",
+                self.service
+            );
             Error::new(ErrorKind::NotFound, "connect").with_message(text)
         })
     }

@@ -130,7 +130,9 @@ impl Servers {
         let opened = async { refuse_replica(self.open(primary.clone(), access).await?).await };
         opened.await.map_err(|error| {
             let details = error.message().map(|text| format!(": {text}")).unwrap_or_default();
-            error.with_message(format!("cannot use the primary {primary} that this Sentinel names{details}"))
+            error.with_message(format!(
+                "cannot use the primary {primary} that this Sentinel reported{details}"
+            ))
         })
     }
 

@@ -76,7 +76,11 @@ impl Profile {
         }
         let version: String = info.get("redis_version").unwrap_or_default();
         if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
-            tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
+            tracing::warn!(
+                target: LOG, version,
+                "this server is too old to support the stream commands that windlass needs; use Redis \
+                 6.2 or later"
+            );
         }
     }
 }
@@ -97,20 +101,26 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     let mut risks = Vec::new();
     if info.get::<String>("aof_enabled").as_deref() == Some("0") {
         // With the setting only in its file, Redis ignores its snapshot at the next start.
-        let text = "Redis can lose messages when it restarts; on a hosted server, turn on AOF persistence in the \
-                    provider's settings, or choose a plan that has it; on your own, run `CONFIG SET appendonly yes`, and \
-                    only then add `appendonly yes` to its file, because a restart with only the latter starts empty";
+        let text = "AOF persistence is off, so Redis can lose messages when it restarts; on a hosted server, \
+                    enable it in the provider's settings or plan; on your own server, run \
+                    `CONFIG SET appendonly yes` before you add `appendonly yes` to the configuration file, \
+                    or Redis will restart empty";
         risks.push(("persistence", text));
     }
     if evicts(info, "allkeys") {
-        risks.push(("eviction", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`"));
+        risks.push((
+            "eviction",
+            "Redis may evict whole queues when it runs out of memory; set `maxmemory-policy noeviction`",
+        ));
     }
     if locks == Locks::Expire && has_memory_limit(info) && evicts(info, "volatile") {
-        let text = "Redis may delete locks to free memory, so that jobs run twice; set `maxmemory-policy noeviction`";
+        let text = "Redis may evict job locks when it runs out of memory, so jobs can run twice; set \
+                    `maxmemory-policy noeviction`";
         risks.push(("eviction of locks", text));
     }
     if locks == Locks::ExclusiveQueue && has_memory_limit(info) && evicts(info, "volatile") {
-        let text = "Redis may delete the queues of subscribers and claims to free memory; set `maxmemory-policy noeviction`";
+        let text = "Redis may evict exclusive queues (from `subscribe` or `claim`) when it runs out of \
+                    memory; set `maxmemory-policy noeviction`";
         risks.push(("eviction of exclusive queues", text));
     }
     risks

@@ -84,11 +84,11 @@ async fn each_risky_setting_causes_one_warning_when_it_appears() {
     let broker = windlass::open(&url(&server)).await.unwrap();
     broker.create_queue("orders").await.unwrap();
     let source = broker.source("orders").await.unwrap();
-    assert_eq!(logs.count("may delete locks"), 1, "{}", logs.text());
+    assert_eq!(logs.count("may evict job locks"), 1, "{}", logs.text());
     let _receiving = start_waiting(&server, &source).await;
     for command in ["CONFIG SET appendonly no", "CLIENT KILL TYPE normal"] {
         run::<()>(&redis, command).await;
     }
     until("the source has looked", async || logs.count("run `CONFIG SET appendonly yes`") == 1).await;
-    assert_eq!(logs.count("may delete locks"), 1, "{}", logs.text());
+    assert_eq!(logs.count("may evict job locks"), 1, "{}", logs.text());
 }

@@ -100,5 +100,5 @@ async fn a_server_that_evicts_locks_causes_a_warning() {
         (start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).await, Logs::default());
     let _guard = log_to(logs.clone());
     windlass::open(&url(&server)).await.unwrap();
-    assert!(logs.text().contains("may delete locks"), "{}", logs.text());
+    assert!(logs.text().contains("may evict job locks"), "{}", logs.text());
 }

@@ -220,7 +220,10 @@ async fn a_parent_with_an_unfinished_child_fails_instead_of_completing(mut shop:
         .node
         .run("const job = await kept.queue.getJob('p'); return [await job.getState(), job.failedReason]")
         .await;
-    assert_eq!(seen, json!(["failed", "job p cannot complete, because a child is unfinished or has failed"]));
+    assert_eq!(
+        seen,
+        json!(["failed", "job p cannot complete, because one of its child jobs is unfinished or has failed"])
+    );
 }
 
 #[tokio::test]

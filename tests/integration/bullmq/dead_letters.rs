@@ -214,7 +214,7 @@ async fn a_job_that_bullmq_has_marked_to_fail_gets_one_warning() {
 #[tokio::test]
 async fn an_acked_parent_that_a_child_has_failed_gets_one_warning() {
     let warnings = warnings_after(&["ZADD bull:orders:a:unsuccessful 0 bull:orders:child"]).await;
-    let cause = "failed: job a cannot complete, because a child is unfinished or has failed";
+    let cause = "failed: job a cannot complete, because one of its child jobs is unfinished or has failed";
     assert_eq!(warnings, [format!(r#"queue="orders" id="a" attempt=1 cause={cause}"#)]);
 }
 

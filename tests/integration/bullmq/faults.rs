@@ -58,7 +58,7 @@ async fn a_job_whose_settlement_fails_halfway_stays_in_the_queue() {
     run::<()>(&redis, "HSET bull:orders:1 opts {\"removeOnComplete\":false}").await;
     run::<()>(&redis, "SET bull:orders:completed x").await;
     let error = source.ack(delivery.receipt).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Refused && error.to_string().contains("another type"), "{error}");
+    assert!(error.kind() == ErrorKind::Refused && error.to_string().contains("wrong type"), "{error}");
     run::<()>(&redis, "DEL bull:orders:completed").await;
     assert_eq!(ack_next(&source).await.id(), delivery.message.id());
 }

@@ -80,7 +80,7 @@ async fn the_dropped_entries_of_a_released_version_return_if_the_server_counts_r
     if run::<String>(&redis, "INFO server").await.contains("redis_version:6.") {
         return assert_eq!(logs.count("XGROUP SETID"), 1, "{}", logs.text());
     }
-    assert_eq!(logs.count("were restored"), 1, "{}", logs.text());
+    assert_eq!(logs.count("restored in-flight messages"), 1, "{}", logs.text());
     end_leases(&server).await;
     assert_eq!(receiving.await.unwrap().message.body(), "lamp");
 }

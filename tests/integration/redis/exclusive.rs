@@ -221,5 +221,5 @@ async fn only_an_exclusive_queue_warns_of_a_policy_for_keys_that_expire() {
     assert_works(&broker, "orders").await;
     assert_eq!(logs.count("WARN"), 0, "{}", logs.text());
     broker.subscribe("news").await.unwrap();
-    assert_eq!(logs.count("may delete the queues of subscribers"), 1, "{}", logs.text());
+    assert_eq!(logs.count("may evict exclusive queues"), 1, "{}", logs.text());
 }

@@ -56,7 +56,7 @@ async fn a_keyed_queue_has_only_the_default_group() {
     assert_eq!(broker.convert_queue("events", Some(1)).await.unwrap_err().kind(), ErrorKind::Unsupported);
     broker.create_keyed_queue("orders", 1).await.unwrap();
     let refused = broker.source_with("orders", &group("billing")).await.err().unwrap();
-    assert!(refused.to_string().contains("remove the option `group`"), "{refused}");
+    assert!(refused.to_string().contains("remove the `group` option"), "{refused}");
 }
 
 #[tokio::test]

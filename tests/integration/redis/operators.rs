@@ -55,7 +55,7 @@ async fn a_destroyed_group_continues_where_it_was_with_a_warning() {
             broker.publish("orders", body).await.unwrap();
             assert_eq!(ack_next(&source).await.body(), body);
         }
-        assert_eq!(logs.count("the group was missing"), 2, "{}", logs.text());
+        assert_eq!(logs.count("the consumer group was missing"), 2, "{}", logs.text());
     }
 }
 

@@ -60,7 +60,12 @@ async fn the_documented_rules_are_enough() {
     owner.create_queue("orders").await.unwrap();
     owner.delete_queue("orders").await.unwrap();
     // The only warning is the caveat of a redrive.
-    assert_eq!(logs.count("WARN"), logs.count("a redrive goes to a stream"), "{}", logs.text());
+    assert_eq!(
+        logs.count("WARN"),
+        logs.count("redriven messages go to a separate stream"),
+        "{}",
+        logs.text()
+    );
 }
 
 #[tokio::test]

@@ -105,7 +105,7 @@ async fn other_groups_and_the_streams_of_other_programs_lose_nothing() {
         .source_with("orders", &SourceOptions::default().with_dead_letter_queue("failed.dlq"))
         .await
         .unwrap();
-    until("it warns", async || logs.count("do not apply to the stream of another program") == 1).await;
+    until("it warns", async || logs.count("do not apply, because another application") == 1).await;
     assert_eq!(bodies(&redis, "failed.dlq").await.len(), 3);
 
     fill(&redis, "{orders}.dlq", 4).await;
@@ -115,7 +115,7 @@ async fn other_groups_and_the_streams_of_other_programs_lose_nothing() {
             .await;
     }
     let _source = broker.source("orders").await.unwrap();
-    until("it warns", async || logs.count("until another group has acked them") == 1).await;
+    until("it warns", async || logs.count("until another consumer group has acked them") == 1).await;
     assert_eq!(bodies(&redis, "{orders}.dlq").await, ["2", "3", "4"]);
 }
 
