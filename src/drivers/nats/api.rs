@@ -304,7 +304,12 @@ impl Api<'_> {
         body: &[u8],
     ) -> Result<Option<Confirmation>> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
-        check_size(self.operation, size, limit, "send less, or raise `max_payload` of the server")?;
+        check_size(
+            self.operation,
+            size,
+            limit,
+            "send a smaller message, or raise the server's `max_payload`",
+        )?;
         match self.request(subject, headers, body).await {
             // The reply of NATS 2.10.
             Ok(Confirmation { seq: 0, duplicate: true }) => Ok(None),
@@ -341,7 +346,7 @@ impl Api<'_> {
             }
         }
         let text =
-            format!("no reply to `{subject}`; check that JetStream runs, on a majority of the servers");
+            format!("no reply to `{subject}`; check that JetStream is running on a majority of the servers");
         Err(self.error(ErrorKind::Timeout, text))
     }
 
@@ -355,11 +360,13 @@ impl Api<'_> {
         match self.session.has_peers() {
             true => unready(
                 self.operation,
-                "JetStream is off or out of reach; check `domain` or `api_prefix` in the URL, and the links between the servers",
+                "JetStream is disabled or unreachable; check `domain` or `api_prefix` in the URL, and the \
+                 connections between the servers",
             ),
             false => self.error(
                 ErrorKind::Refused,
-                "JetStream is off; turn it on for the server and the account, or check `domain` in the URL",
+                "JetStream is disabled; enable it for the server and the account, or check \
+                 `domain` in the URL",
             ),
         }
     }

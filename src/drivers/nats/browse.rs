@@ -113,7 +113,8 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         if has_unacked && queue.stream.is_work_queue() {
             reader.visit(1..=delivered, Form::Delivered, &mut visitor).await?;
         } else if part == Part::InFlight && has_unacked {
-            let text = "NATS names the unacked messages only in a work queue; count them with `status`";
+            let text = "NATS can list in-flight messages only in a work-queue stream; use `windlass status` \
+                        to count them";
             return Err(api.error(ErrorKind::Unsupported, text));
         }
         match part {

@@ -22,7 +22,8 @@ pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: boo
             Key::Number(if is_delivered { -sequence } else { sequence })
         }
         _ => Key::Fixed(
-            "the stream belongs to another program, and other consumers may read it; use `nats stream`",
+            "the stream was created by another application, or other consumers may read it; change its \
+             messages with `nats stream`",
         ),
     }
 }
@@ -74,6 +75,8 @@ async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, seque
     let reply = api.session.send(api.operation, subject.into(), b"", b"-NAK").get();
     let reply = api.session.unless_silent(LIMIT, reply).await;
     reply
-        .ok_or_else(|| api.error(ErrorKind::Timeout, "the consumer has no leader, or does not reply"))?
+        .ok_or_else(|| {
+            api.error(ErrorKind::Timeout, "the JetStream consumer has no leader, or did not respond")
+        })?
         .map(|_| true)
 }

@@ -29,8 +29,8 @@ impl Role {
     /// Returns the result of a fault in such a queue.
     pub(super) fn harm(self) -> &'static str {
         match self {
-            Self::DeadLetters => "dead-lettering fails",
-            Self::Redrives => "a redrive can fail or lose messages",
+            Self::DeadLetters => "dead-lettering will fail",
+            Self::Redrives => "a redrive may fail or lose messages",
         }
     }
 }
@@ -38,7 +38,8 @@ impl Role {
 /// Returns an error if a source cannot start with this consumer. `is_own` is true for a queue of `create_queue`.
 pub(super) fn consumer(consumer: &Consumer, of: &Stream, is_own: bool) -> Result<()> {
     let is_volatile = (consumer.config.mem_storage && of.storage != "memory").then_some(
-        "is deleted with its position when the server stops; create a consumer without `mem_storage`",
+        "is stored in memory, so it will lose its position when the server stops; create a consumer without \
+         `mem_storage`",
     );
     if let Some(fault) = risk_of_consumer(&consumer.config).or(is_volatile) {
         return Err(unsupported(describe(consumer, fault)));
@@ -53,22 +54,30 @@ pub(super) fn consumer(consumer: &Consumer, of: &Stream, is_own: bool) -> Result
 pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
     let (config, subject) = (&consumer.config, names::subject(&consumer.stream_name));
     let faults = [
-        (!config.deliver_subject.is_empty(), "pushes its messages; create a pull consumer"),
+        (!config.deliver_subject.is_empty(), "is a push consumer; create a pull consumer instead"),
         (
             config.ack_policy != "explicit",
-            "does not wait for the ack of each message; create a consumer with `ack_policy: explicit`",
+            "does not require an ack for each message; create a consumer with `ack_policy: explicit`",
         ),
         (
             config.max_deliver > 0,
-            "drops a message after some deliveries; set `max_deliver` to -1, and a `RetryPolicy` instead",
+            "drops messages after `max_deliver` deliveries; set `max_deliver` to -1, and limit attempts with \
+             a `RetryPolicy` instead",
         ),
-        (config.headers_only, "delivers no bodies; turn off `headers_only`"),
-        (!config.priority_groups.is_empty(), "has `priority_groups`; create a consumer without them"),
-        (config.lease() < SHORTEST_LEASE, "has too short a lease; set `ack_wait` to at least 1 s"),
+        (config.headers_only, "delivers messages without their bodies; turn off `headers_only`"),
+        (
+            !config.priority_groups.is_empty(),
+            "has `priority_groups`, which windlass does not support; create a consumer without them",
+        ),
+        (
+            config.lease() < SHORTEST_LEASE,
+            "has an `ack_wait` that is too short; set `ack_wait` to at least 1 s",
+        ),
         (
             is_own && filters(config) != [subject.as_str()],
             &format!(
-                "would miss messages, or take delayed ones early; set its `filter_subject` to `{subject}`"
+                "has the wrong filter, so it would miss messages or deliver delayed ones early; set its \
+                 `filter_subject` to `{subject}`"
             ),
         ),
     ];
@@ -80,15 +89,18 @@ fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
     first([
         (
             config.durable_name.is_empty(),
-            "is deleted with its position while no program reads it; create a consumer with a `durable_name`",
+            "is ephemeral, so the server will delete it and its position when no client is reading; create a \
+             consumer with a `durable_name`",
         ),
         (
             config.inactive_threshold > 0,
-            "is deleted with its position while no program reads it; remove its `inactive_threshold`",
+            "will be deleted, along with its position, when no client is reading; remove its \
+             `inactive_threshold`",
         ),
         (
             !config.backoff.is_empty(),
-            "replaces leases and delays with its `backoff`; remove it, and set a `RetryPolicy` instead",
+            "has a `backoff`, which overrides leases and retry delays; remove it, and set a \
+             `RetryPolicy` instead",
         ),
     ])
 }
@@ -119,13 +131,16 @@ pub(super) fn warn_of_consumer(
         findings.warn("consumer", describe(consumer, risk));
     }
     if lease.is_some_and(|lease| lease != config.lease()) {
-        let fault = format!("exists, and has an `ack_wait` of {:?}; change that instead", config.lease());
+        let fault = format!(
+            "already exists with an `ack_wait` of {:?}; change its `ack_wait` instead",
+            config.lease()
+        );
         findings.warn("lease", format!("ignoring `lease_ms`, because {}", describe(consumer, &fault)));
     }
     let (old, new) = (filters(&before.config), filters(config));
     if old != new {
         let change =
-            format!("has got the filters {new:?} instead of {old:?}; restore them if that is a mistake");
+            format!("had its filters changed from {old:?} to {new:?}; restore them if that was a mistake");
         findings.warn("filters", describe(consumer, &change));
     }
     if consumer.paused {
@@ -148,7 +163,8 @@ pub(super) fn is_full(consumer: &Consumer) -> bool {
 pub(super) fn warn_of_ack_limit(consumer: &Consumer, is_blocked: bool, findings: &mut Findings) {
     let limit = consumer.config.max_ack_pending;
     let fault = format!(
-        "delivers no new messages while {limit} are in flight or wait for a retry; raise `max_ack_pending`"
+        "stops delivering new messages when {limit} are in flight or waiting for a retry; raise \
+         `max_ack_pending`"
     );
     if is_blocked {
         findings.block("max_ack_pending", describe(consumer, &fault));
@@ -165,14 +181,16 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     };
     let name = &stream.name;
     let fault = if !stream.is_own() || stream.is_claim() {
-        "is not from `create_queue`; choose a queue that is".into()
+        "was not created by `create_queue`; use a queue that was".into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
-        "loses its messages when the server stops; delete it, and call `create_queue`".into()
+        "is stored in memory, so it will lose its messages when the server stops; delete it, and create it \
+         again with `create_queue`"
+            .into()
     } else if let Some(fault) = fault_of_limits(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
         format!(
-            "takes smaller messages than \"{}\"; raise its `max_msg_size` to {}",
+            "has a lower message size limit than stream \"{}\"; raise its `max_msg_size` to {}",
             origin.name,
             size(origin)
         )
@@ -186,7 +204,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
 pub(super) fn redrive_queue(stream: &Stream) -> Result<()> {
     match stream.max_age > 0 {
         true => Err(unsupported(format!(
-            "stream \"{}\" deletes redriven messages; remove its `max_age`",
+            "stream \"{}\" would delete redriven messages when they expire; remove its `max_age`",
             stream.name
         ))),
         false => Ok(()),
@@ -206,21 +224,22 @@ pub(super) fn warn_of_stream(
     if stream.sealed && is_own {
         warn(
             "seal",
-            "is sealed, so it takes no messages; delete the queue when it is empty, and create it again",
+            "is sealed, so it does not accept new messages; delete the queue when it is empty, and \
+             create it again",
         );
     }
     if is_own && stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
         warn(
             "replicas",
-            "has one replica, so its messages are lost with one server of the cluster; raise its `num_replicas` to 3, \
-             and set `replicas=3` in the URL for new queues",
+            "has only one replica, so losing one server can lose its messages; raise its `num_replicas` to \
+             3, and set `replicas=3` in the URL for new queues",
         );
     }
     if stream.retention == "limits" {
         if is_at_limit(stream, now) && needs_oldest(consumer, stream) {
             let fault = format!(
-                "is at its limits, and deletes messages that consumer \"{}\" has not handled; raise the limits, or add \
-                 workers",
+                "is at or near its limits, so it will delete messages that consumer \"{}\" has not handled \
+                 yet; raise the limits, or add workers",
                 consumer.name
             );
             warn("overrun", &fault);
@@ -229,7 +248,7 @@ pub(super) fn warn_of_stream(
     }
     // From here on, the stream has only unacked messages.
     if stream.max_age > 0 {
-        warn("age", "deletes old messages; remove its `max_age`");
+        warn("age", "deletes old messages even if they have not been handled; remove its `max_age`");
     }
     if let Some(fault) = fault_of_limits(stream) {
         warn("limits", fault);
@@ -259,15 +278,16 @@ fn needs_oldest(consumer: &Consumer, stream: &Stream) -> bool {
 /// Adds the warnings for a stream that gets copies of the messages in `origin`.
 pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
     let replicas = format!(
-        "has fewer replicas than \"{}\"; raise its `num_replicas` to {}",
+        "has fewer replicas than stream \"{}\"; raise its `num_replicas` to {}",
         origin.name, origin.num_replicas
     );
     let faults = [
         (
             stream.sealed,
-            "is sealed, so it takes no messages; delete the queue when it is empty, and create it again",
+            "is sealed, so it does not accept new messages; delete the queue when it is empty, and \
+             create it again",
         ),
-        (stream.max_age > 0, "deletes old messages; remove its `max_age`"),
+        (stream.max_age > 0, "deletes old messages even if they have not been handled; remove its `max_age`"),
         (stream.num_replicas < origin.num_replicas, &replicas),
     ];
     let subjects = match role {

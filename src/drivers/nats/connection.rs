@@ -346,9 +346,8 @@ impl Shared {
                 Some(0) => return Err(socket_closed()),
                 Some(_) => false,
                 None if is_silent => {
-                    return Err(
-                        Error::new(ErrorKind::Timeout, "read").with_message("the server answers no ping")
-                    );
+                    return Err(Error::new(ErrorKind::Timeout, "read")
+                        .with_message("the server did not respond to a ping"));
                 }
                 None => {
                     drop(self.ping());
@@ -360,7 +359,10 @@ impl Shared {
 
     fn leave(&self, reason: &'static str) {
         self.lock().is_leaving = true;
-        tracing::info!(target: LOG, host = %Escaped(&self.server.address), reason, "NATS: moving to another server");
+        tracing::info!(
+            target: LOG, host = %Escaped(&self.server.address), reason,
+            "switching to another NATS server"
+        );
     }
 
     /// Sends a ping. The future ends with its pong, or with the connection.

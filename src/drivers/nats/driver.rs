@@ -101,8 +101,9 @@ impl NatsDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "requeued messages may lose their order, because the server can still have others from an earlier stop; \
-                 lower `max_prefetch`, or let a consumer run for longer"
+                "requeued messages may be redelivered out of order, because the server may still hold \
+                 messages that an earlier shutdown requeued; lower `max_prefetch`, or let the consumer run \
+                 longer between restarts"
             );
         }
     }

@@ -19,8 +19,8 @@ pub(super) fn socket_closed() -> Error {
 pub(super) fn of_server(text: &str) -> Error {
     let lower = text.to_lowercase();
     if lower.starts_with("permissions violation for subscription") {
-        let text = "the user may not receive replies; allow it to subscribe to `_INBOX.>`, or set \
-                    `inbox_prefix` to a prefix that it may use";
+        let text = "the user lacks the permission to receive replies; allow it to subscribe to `_INBOX.>`, \
+                    or set `inbox_prefix` to a prefix that it can subscribe to";
         return forbidden("connect", text.into());
     }
     let is_about_login = lower.contains("authorization") || lower.contains("authentication");
@@ -72,8 +72,8 @@ pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error
 /// Returns the error for a key that belongs to no stored message. NATS 2.10 keeps the key of a message that has failed.
 pub(super) fn reserved_key(operation: &'static str) -> Error {
     Error::new(ErrorKind::Refused, operation).with_transient(true).with_message(
-        "the stream has reserved the key for an earlier message, and has not stored that; try again, on NATS 2.10 when \
-         the window of the key has ended",
+        "the stream has reserved this deduplication key for an earlier message that it has not stored; try \
+         again (on NATS 2.10, after the duplicate window has ended)",
     )
 }
 
@@ -123,10 +123,14 @@ impl Refusal {
         let kind = if self.code == 404 { ErrorKind::NotFound } else { ErrorKind::Refused };
         let fix = match self.err_code {
             Self::NEEDS_MAX_BYTES => "; set `max_bytes` in the URL",
-            Self::UNAVAILABLE => "; check that a majority of the servers runs",
-            Self::NO_PEERS => "; check that enough servers run for `replicas`, and that they have room",
-            code if Self::OFFLINE.contains(&code) => "; start the servers that hold it",
-            code if Self::TOO_LARGE.contains(&code) => "; send less, or raise `max_msg_size` of the stream",
+            Self::UNAVAILABLE => "; check that a majority of the servers are running",
+            Self::NO_PEERS => {
+                "; check that enough servers are running for `replicas`, and that they have enough storage"
+            }
+            code if Self::OFFLINE.contains(&code) => "; start the servers that host it",
+            code if Self::TOO_LARGE.contains(&code) => {
+                "; send a smaller message, or raise the stream's `max_msg_size`"
+            }
             _ => "",
         };
         Error::new(kind, operation)

@@ -126,7 +126,7 @@ pub(super) async fn open(options: &Options, access: &Access, server: &Server) ->
     let is_encrypted = access.encryption.is_some() || server.certified.is_some() || info.tls_required;
     if is_encrypted && !options.tls_first {
         if !info.tls_required && !info.tls_available {
-            let text = "the server does not offer TLS; turn it on there, or remove the settings for TLS";
+            let text = "the server does not offer TLS; enable it on the server, or remove the TLS settings";
             return Err(Error::new(ErrorKind::Disconnected, "connect")
                 .with_message(text)
                 .with_transient(false));

@@ -41,8 +41,9 @@ impl Login {
     /// Signs the challenge of the server, if there is a key.
     pub(super) fn sign(mut self, nonce: &str) -> Result<Self> {
         if let Some(key) = &self.key {
-            let signature =
-                key.sign(nonce.as_bytes()).map_err(|_| invalid("the key of `creds` cannot sign"))?;
+            let signature = key
+                .sign(nonce.as_bytes())
+                .map_err(|_| invalid("failed to sign the server's nonce with the key in the `creds` file"))?;
             self.sig = URL_SAFE_NO_PAD.encode(signature);
         }
         Ok(self)
@@ -52,11 +53,13 @@ impl Login {
 /// Reads a JWT and the seed of its key, or only a seed. No error has the path or the content, which could be secret.
 fn read_creds(file: &Path) -> Result<Login> {
     let text = std::fs::read_to_string(file);
-    let text = text.map_err(|error| invalid("cannot read the file of `creds`").with_source(error))?;
+    let text = text.map_err(|error| invalid("cannot read the `creds` file").with_source(error))?;
     let lines = || text.lines().map(str::trim);
     let key = lines().filter(|line| line.starts_with("SU")).find_map(|seed| KeyPair::from_seed(seed).ok());
     let key = key.ok_or_else(|| {
-        invalid("the file of `creds` has no seed of a user; create the file with `nsc generate creds`")
+        invalid(
+            "the `creds` file does not contain a user NKey seed; create the file with `nsc generate creds`",
+        )
     })?;
     // A JWT starts with a JSON object in Base64.
     Ok(match lines().find(|line| line.starts_with("eyJ")) {

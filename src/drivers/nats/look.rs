@@ -63,7 +63,10 @@ impl Lookout {
         match Box::pin(self.read(session, receiver, look)).await {
             // Deliveries need neither the API of a cluster nor the permission for it.
             Err(error) if !look.is_first && error.kind() == ErrorKind::Refused => {
-                findings.warn("settings", format!("cannot check the settings: {}", Chain(&error)));
+                findings.warn(
+                    "settings",
+                    format!("failed to check the stream and consumer settings: {}", Chain(&error)),
+                );
             }
             read => read?,
         }
@@ -136,20 +139,24 @@ impl Lookout {
     ) {
         let Some(durable) = receiver.redriven.as_ref().map(|puller| &puller.durable) else { return };
         if let Some(fault) = durable.fault() {
-            return findings.warn("redrive consumer", format!("redriven messages wait: {fault}"));
+            return findings
+                .warn("redrive consumer", format!("redriven messages cannot be received: {fault}"));
         }
         let wanted = receiver.main.durable.known().config.ack_wait;
         let (is_short, mut reason) = (|| durable.known().config.ack_wait < wanted, String::new());
         if is_short() && std::mem::replace(&mut *lock(&self.tried_lease), wanted) != wanted {
             match set_lease(Api { session, operation: "raise lease" }, &durable.stream, wanted).await {
                 Ok(()) => durable.refresh(session, "raise lease").await,
-                Err(error) => reason = format!(", because the source cannot: {}", Chain(&error)),
+                Err(error) => {
+                    reason = format!(", which windlass failed to do automatically: {}", Chain(&error))
+                }
             }
         }
         if is_short() {
             let stream = &durable.stream;
             let text = format!(
-                "the consumer of stream \"{stream}\" shortens the lease; raise its `ack_wait`{reason}"
+                "the consumer of redrive stream \"{stream}\" has a shorter `ack_wait` than the main \
+                 consumer, which shortens the lease; raise its `ack_wait`{reason}"
             );
             findings.warn("redrive lease", text);
         }

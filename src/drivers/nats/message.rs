@@ -60,10 +60,12 @@ pub(super) fn group(message: &Message) -> Option<&str> {
 }
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const COMMANDS: &str = "a copy has `Nats-Msg-Id` and other headers that start with `Nats-` in the header \
-        `windlass-properties`, because the server would obey them again, and drop the copy as a duplicate";
-    const SUBJECT: &str = "a copy has its subject in the header `windlass-subject`; if the stream has other readers \
-        or subjects of its own, a redrive goes to a stream that only windlass reads";
+    const COMMANDS: &str = "in each copy, `Nats-Msg-Id` and other `Nats-` headers move into the \
+                            `windlass-properties` header; otherwise, the server would act on them again and \
+                            drop the copy as a duplicate";
+    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; if the \
+                           stream has other readers or its own subjects, redriven messages go to a separate \
+                           stream that only windlass reads";
     if command == Copying::Export { Vec::new() } else { vec![COMMANDS, SUBJECT] }
 }
 

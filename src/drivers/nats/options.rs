@@ -42,21 +42,21 @@ impl Options {
     pub(super) fn new(mut endpoint: Endpoint) -> Result<Self> {
         endpoint.lease = endpoint.lease.map(|lease| lease.min(LONGEST_WAIT));
         if let Some(lease) = endpoint.lease.filter(|lease| *lease < SHORTEST_LEASE) {
-            return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
+            return Err(invalid(format!("a lease of {lease:?} is too short; use at least 1 s")));
         }
         let url = &mut endpoint.url;
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(DEFAULT_PORT)).collect();
         if hosts.is_empty() {
-            return Err(invalid(format!("there is no host; {FORM}")));
+            return Err(invalid(format!("the URL has no host; {FORM}")));
         }
         if !url.path.is_empty() {
-            return Err(invalid(format!("NATS has no databases, so the URL has no path; {FORM}")));
+            return Err(invalid(format!("a NATS URL cannot have a path; {FORM}")));
         }
         let creds = url.take("creds").map(Into::into);
         let tls_first = url.take_as("tls_first", "`true` or `false`")?.unwrap_or(false);
         let inbox_prefix = take_subject(url, "inbox_prefix")?.unwrap_or_else(|| "_INBOX".into());
         let api_prefix = match (take_subject(url, "domain")?, take_subject(url, "api_prefix")?) {
-            (Some(_), Some(_)) => return Err(invalid("set either `domain` or `api_prefix`, and not both")),
+            (Some(_), Some(_)) => return Err(invalid("set either `domain` or `api_prefix`, but not both")),
             (Some(domain), None) => format!("$JS.{domain}.API"),
             (None, prefix) => prefix.unwrap_or_else(|| LOCAL_API.into()),
         };
@@ -88,7 +88,7 @@ fn take_subject(url: &mut Url, name: &str) -> Result<Option<String>> {
     // Other clients accept a prefix with its last dot.
     match url.take(name).map(|text| text.strip_suffix('.').unwrap_or(&text).to_owned()) {
         Some(text) if !is_literal_subject(&text) => {
-            Err(wrong_value(name, "a name without spaces and wildcards"))
+            Err(wrong_value(name, "a name without spaces or wildcards"))
         }
         text => Ok(text),
     }
@@ -114,7 +114,8 @@ pub(crate) fn join_urls(mut settings: Settings) -> Result<Settings> {
         for (shared, own) in [(&mut login, own_login), (&mut parameters, own_parameters)] {
             if !own.is_empty() && *shared.get_or_insert(own) != own {
                 return Err(invalid(
-                    "the URLs differ in their logins or parameters; write these only in one URL",
+                    "the server URLs have different credentials or parameters; specify them in only \
+                     one of the URLs",
                 ));
             }
         }

@@ -95,7 +95,11 @@ pub(super) async fn delete(api: Api<'_>, stream: &str, sequences: &[u64]) {
     for sequence in sequences {
         if let Err(error) = Box::pin(api.delete_message(stream, *sequence)).await {
             let error = Chain(&error);
-            tracing::warn!(target: LOG, stream, sequence, error = %Escaped(&error), "an unused part of a large message stays");
+            tracing::warn!(
+                target: LOG, stream, sequence, error = %Escaped(&error),
+                "failed to delete an unused part of a large message; this is harmless, but wastes space \
+                 in the stream"
+            );
         }
     }
 }

@@ -96,10 +96,14 @@ impl Publisher {
         once: &Once,
     ) -> Result<Published> {
         // Calls wait for each other's questions, so a silent server must not add up their time limits.
-        let stream = within(&SystemClock, self.limit, Box::pin(self.recent_stream(queue))).await.ok_or_else(|| {
-            let text = "not sent, because the server has not reported the window of the stream; check that it runs";
-            Error::new(ErrorKind::Timeout, "publish").with_message(text).with_context("queue", queue)
-        })??;
+        let stream = within(&SystemClock, self.limit, Box::pin(self.recent_stream(queue)))
+            .await
+            .ok_or_else(|| {
+                let text =
+                    "the message was not sent, because the server did not report the stream's duplicate \
+                     window in time; check that the server is running";
+                Error::new(ErrorKind::Timeout, "publish").with_message(text).with_context("queue", queue)
+            })??;
         // For a stream with other subjects, the publish has the better error.
         if stream.has_main_subject() {
             names::check_window(&stream.name, Duration::from_nanos(stream.duplicate_window), once.window())?;
@@ -134,8 +138,9 @@ impl Publisher {
             if !found.is_own() || !found.allow_msg_schedules {
                 return Err(Error::new(ErrorKind::Unsupported, "publish after a delay").with_message(
                     format!(
-                        "stream \"{stream}\" cannot delay messages; use a queue from `create_queue` with \
-                     `allow_msg_schedules`, which needs NATS 2.12 and no `max_bytes`"
+                        "stream \"{stream}\" does not support delayed messages; they need \
+                         `allow_msg_schedules`, which `create_queue` enables on NATS 2.12 or later, unless \
+                         `max_bytes` is set"
                     ),
                 ));
             }
@@ -157,10 +162,12 @@ impl Publisher {
         names::check_subject("publish", subject)?;
         let stream = names::stream(stream);
         let unroutable = |_| {
-            let text = "check its name and its subjects";
+            let text = "check the stream's name and subjects";
             error(
                 ErrorKind::NotFound,
-                format!("stream \"{stream}\" does not take the subject {subject:?}; {text}"),
+                format!(
+                    "stream \"{stream}\" does not exist, or does not accept the subject {subject:?}; {text}"
+                ),
             )
         };
         let session = self.connection.get().await?;
@@ -331,12 +338,15 @@ impl Publisher {
             Ok(Some(found)) if found.subjects.iter().any(takes) => Ok(no_leader(stream)),
             Ok(found) => Err(unroutable(found)),
             // The user may only publish.
-            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => match session.has_peers() {
-                true => Ok(Error::new(ErrorKind::Refused, "publish").with_message(format!(
-                    "stream \"{stream}\" has no leader, does not exist, or has other subjects; try again, or check its name"
-                ))),
-                false => Err(unroutable(None)),
-            },
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => {
+                match session.has_peers() {
+                    true => Ok(Error::new(ErrorKind::Refused, "publish").with_message(format!(
+                        "stream \"{stream}\" has no leader, does not exist, or does not accept this subject; \
+                         try again, or check the stream's name"
+                    ))),
+                    false => Err(unroutable(None)),
+                }
+            }
             Err(error) if error.kind() == ErrorKind::Refused && is_unready(&error) => Ok(error),
             Err(error) if error.kind() == ErrorKind::Refused => Err(error),
             Err(_) => Ok(no_leader(stream)),
@@ -359,14 +369,15 @@ fn no_queue(found: Option<Stream>) -> Error {
     let Some(Stream { name, .. }) = found.filter(|found| !found.is_claim()) else {
         return Error::new(ErrorKind::Unroutable, "publish");
     };
-    Error::new(ErrorKind::Invalid, "publish")
-        .with_message(format!("stream \"{name}\" has subjects of its own; choose one with `publish_to`"))
+    Error::new(ErrorKind::Invalid, "publish").with_message(format!(
+        "stream \"{name}\" has its own subjects; publish to one of them with `publish_to`"
+    ))
 }
 
 fn no_leader(stream: &str) -> Error {
     unready(
         "publish",
-        format!("stream \"{stream}\" has no leader; try again, and check that its servers run"),
+        format!("stream \"{stream}\" has no leader; try again, and check that its servers are running"),
     )
 }
 

@@ -40,8 +40,8 @@ impl Queue {
             None => Err(api.error(
                 ErrorKind::NotFound,
                 format!(
-                    "stream \"{name}\" has no consumer \"{group}\"; set the option `group` to a durable consumer, \
-                     or create one with `nats consumer add`"
+                    "stream \"{name}\" has no consumer \"{group}\"; set the `group` option to the name of a \
+                     durable consumer, or create one with `nats consumer add`"
                 ),
             )),
         }
@@ -65,9 +65,8 @@ impl Queue {
             let error = missing(api.operation, queue);
             let text = error.message().unwrap_or_default().to_owned();
             match is_dead_letter_queue(queue) && !queue.contains('@') {
-                true => {
-                    error.with_message(format!("{text}, or set the option `group` for an existing stream"))
-                }
+                true => error
+                    .with_message(format!("{text}, or set the `group` option if you use an existing stream")),
                 false => error,
             }
         })
@@ -126,7 +125,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing; create it with `create_queue`, because a source cannot: {reason}"
+                        "queue \"{queue}\" is missing; create it with `create_queue`, because the source \
+                         failed to create it: {reason}"
                     ))
                 })?
             }
@@ -138,7 +138,8 @@ impl Queue {
 
 /// Returns the error for a claim or a subscription whose consumer is gone.
 pub(super) fn lost(operation: &'static str, queue: &str) -> Error {
-    let text = "the consumer of this exclusive queue was deleted; if the process can stall, raise `lease_ms`";
+    let text = "the JetStream consumer for this exclusive queue was deleted; if its lease expired because \
+                this process froze, raise `lease_ms`";
     Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
 }
 
@@ -247,7 +248,9 @@ pub(super) fn check_deletion(stream: &Stream) -> Result<()> {
     if stream.is_own() {
         return Ok(());
     }
-    let text =
-        format!("stream \"{}\" belongs to another program; delete it with `nats stream rm`", stream.name);
+    let text = format!(
+        "stream \"{}\" was created by another application; delete it with `nats stream rm`",
+        stream.name
+    );
     Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(text))
 }

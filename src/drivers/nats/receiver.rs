@@ -219,7 +219,7 @@ impl Receiver {
                 Ok(message) => messages.push(message),
                 Err(error) => tracing::warn!(
                     target: LOG, queue = self.names.queue, error = %Escaped(Chain(&error)),
-                    "cannot read a message; it returns when its lease ends"
+                    "failed to read a message; it will be redelivered when its lease expires"
                 ),
             }
         }
@@ -228,7 +228,7 @@ impl Receiver {
 
     async fn convert(&self, api: Api<'_>, batch: &Arc<Batch>, frame: Frame) -> Result<(Message, Token)> {
         let numbers = Numbers::of(&frame)
-            .ok_or_else(|| api.error(ErrorKind::Other, "the subject for acks has an unknown form"))?;
+            .ok_or_else(|| api.error(ErrorKind::Other, "the message's ack subject has an unknown format"))?;
         let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
         let (batch, leased_at) = (Arc::clone(batch), Mutex::new(batch.asked_at));
         let delivered = Delivered { batch, frame, numbers, parts, is_copied: false.into(), leased_at };

@@ -68,8 +68,9 @@ impl State {
                 target: LOG,
                 stream,
                 error = %Escaped(&error),
-                "this user may not check the owner of a claimed queue, so its messages are confirmed and dropped after \
-                 that owner has crashed"
+                "the user lacks the permission to check the owner of a claimed queue, so if that owner \
+                 crashes, published messages will be confirmed but lost; grant the permission that \
+                 the error names"
             );
         } else {
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");

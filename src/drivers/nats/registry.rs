@@ -140,8 +140,9 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
         match api.stream(stream).await? {
             Some(found) if is_claim && !found.is_claim() => return Ok(false),
             Some(found) if found.retention != "interest" => {
-                let text =
-                    format!("stream \"{stream}\" is not from `subscribe`; delete it, or use another topic");
+                let text = format!(
+                    "stream \"{stream}\" was not created by `subscribe`; delete it, or use another topic"
+                );
                 return Err(api.error(ErrorKind::Unsupported, text));
             }
             Some(_) => {

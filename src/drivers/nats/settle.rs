@@ -196,10 +196,13 @@ impl Settler<'_> {
             Action::DeadLetter(letter) => Step::Copy(Some(letter)),
             // A nak cannot carry the cause, so the handler would get the message again.
             Action::Retry { message, .. } if DeadLetter::pending(message).is_some() => {
-                return keep("the dead-letter queue has refused the message");
+                return keep("the dead-letter queue refused the message");
             }
             Action::Retry { .. } if is_last_delivery() => {
-                return keep("the server would drop the message; set `max_deliver` of the consumer to -1");
+                return keep(
+                    "this is the message's last allowed delivery, so the server would drop it instead of \
+                     retrying it; set the consumer's `max_deliver` to -1",
+                );
             }
             Action::Requeue if is_last_delivery() => Step::Copy(None),
             Action::Retry { delay, .. } if !delay.is_zero() => {
@@ -243,7 +246,10 @@ impl Settler<'_> {
         if names.is_dead_letter_queue() {
             return Ok(message);
         }
-        let cause = Cause::new(LAST_DELIVERY).with_detail("the server would have dropped it at a requeue");
+        let cause = Cause::new(LAST_DELIVERY).with_detail(
+            "the message reached the consumer's `max_deliver`, so the server would have dropped it when it \
+             was requeued",
+        );
         let (attempts, queue) = (token.numbers.deliveries, names.queue.clone());
         Ok(DeadLetter { cause, attempts, queue, at: SystemClock.wall() }.write_to(&message))
     }
@@ -272,8 +278,11 @@ impl Settler<'_> {
             is_due.then(|| Box::pin(parts::delete(self.api(), &token.durable().stream, &token.parts)))
         });
         join_all(Vec::from_iter(acked)).await;
-        let unconfirmed =
-            || Err(self.api().error(ErrorKind::Timeout, "the consumer has no leader, or does not reply"));
+        let unconfirmed = || {
+            Err(self
+                .api()
+                .error(ErrorKind::Timeout, "the JetStream consumer has no leader, or did not respond"))
+        };
         commands
             .iter()
             .zip(results)

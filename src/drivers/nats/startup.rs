@@ -45,7 +45,10 @@ impl Startup {
             };
             if next_warning <= SystemClock.now() {
                 next_warning = after(SystemClock.now(), REMINDER);
-                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "JetStream is not ready; trying again");
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "JetStream is not ready; retrying"
+                );
             }
             SystemClock.sleep(PAUSE).await;
         }

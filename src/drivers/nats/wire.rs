@@ -120,7 +120,8 @@ fn read_message(input: &mut BytesMut, start: usize, has_headers: bool) -> Result
 }
 
 pub(super) fn not_nats() -> Error {
-    Error::new(ErrorKind::Disconnected, "read").with_message("the answer is not from NATS; check the port")
+    Error::new(ErrorKind::Disconnected, "read")
+        .with_message("the response is not from a NATS server; check the port")
 }
 
 /// Appends a message. The subjects must have no whitespace.

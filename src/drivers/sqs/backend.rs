@@ -86,7 +86,11 @@ impl SqsBackend {
         };
         let mut is_created = create().await?;
         if !is_created {
-            tracing::warn!(target: "windlass::sqs", queue, "waiting up to a minute, because SQS still reserves the name of the deleted queue");
+            tracing::warn!(
+                target: "windlass::sqs", queue,
+                "a queue with this name was deleted recently; waiting up to a minute until SQS allows it to \
+                 be created again"
+            );
         }
         while !is_created {
             SystemClock.sleep(NAME_PAUSE).await;
@@ -110,8 +114,11 @@ impl SqsBackend {
             }
         } else {
             // `CreateQueue` takes no account, so it could create the queue in the wrong one.
-            let text =
-                format!("queue \"{}\" does not exist; create it by its name, in its account", name.native());
+            let text = format!(
+                "queue \"{}\" does not exist, and cannot be created from a URL or ARN; create it by name in \
+                 its own AWS account",
+                name.native()
+            );
             Error::new(ErrorKind::Invalid, CREATE).with_message(text)
         };
         let found = self.connection.find_url(CREATE, queue).await;

@@ -105,6 +105,7 @@ fn check_leases(elapsed: Duration, lease: Duration) -> Result<()> {
     if elapsed < lease {
         return Ok(());
     }
-    let text = "the messages returned before all were read; read them faster, or raise `lease_ms` in the URL";
+    let text = "the visibility timeout expired before all messages were read; read them faster, or raise \
+                `lease_ms` in the URL";
     Err(Error::new(ErrorKind::Timeout, "browse").with_message(text))
 }

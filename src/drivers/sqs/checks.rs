@@ -112,27 +112,31 @@ impl Checks {
     fn check_dead_letters(&self, known: &Known, is_first: bool, findings: &mut Findings) -> Result<()> {
         if known.targets.is_missing {
             let text = format!(
-                "the dead-letter queue \"{}\" does not exist, or is not accessible; create it, or set the option \
-                 `dead_letter_queue` to another queue",
+                "the dead-letter queue \"{}\" does not exist or is not accessible; create it, or set the \
+                 `dead_letter_queue` option to another queue",
                 Name::new(&known.targets.first).native()
             );
             // An open source still handles the good messages.
             if is_first && self.options.dead_letter_queue.is_some() {
                 return Err(Error::new(ErrorKind::NotFound, "open").with_message(text));
             }
-            findings.warn("dead-letter queue", format!("dead letters stay in their queue: {text}"));
+            findings.warn(
+                "dead-letter queue",
+                format!("dead letters will stay in their original queue, because {text}"),
+            );
         }
         if let Policy::Moves { receives: receives @ ..ATTEMPTS, .. } = known.settings.policy {
             let text = format!(
-                "the redrive policy allows {receives} attempts, and the default retry policy needs {ATTEMPTS}; raise \
-                 `maxReceiveCount`"
+                "the redrive policy's `maxReceiveCount` is {receives}, but the default retry policy needs \
+                 {ATTEMPTS} attempts; raise `maxReceiveCount`"
             );
             findings.warn("redrive policy", text);
         }
         if known.is_blind {
             findings.warn(
                 "permissions",
-                "if this queue has a redrive policy, SQS can dead-letter healthy messages; allow `sqs:GetQueueAttributes`",
+                "the user lacks the permission to check for a redrive policy; if the queue has one, SQS may \
+                 dead-letter healthy messages; allow `sqs:GetQueueAttributes`",
             );
         }
         Ok(())
@@ -144,8 +148,8 @@ impl Checks {
             (&known.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
-                "a message was {oldest} s old, and SQS deletes messages after {limit} s; raise `MessageRetentionPeriod`, \
-                 or add consumers"
+                "received a message that was {oldest} s old, and SQS deletes messages after {limit} s; raise \
+                 `MessageRetentionPeriod`, or add consumers"
             );
             findings.warn("retention", text);
         }
@@ -154,13 +158,13 @@ impl Checks {
         }
         if *in_flight >= NEAR_QUOTA {
             let text = format!(
-                "SQS delivers nothing, because {in_flight} messages are in flight or wait for a retry; shorten the \
-                 delays of retries, or ask AWS for a higher quota"
+                "SQS has stopped delivering, because {in_flight} messages are in flight or waiting for a \
+                 retry; shorten the retry delays, or ask AWS for a higher in-flight quota"
             );
             findings.block("quota", text);
         } else if *ready >= NEAR_QUOTA && *in_flight > 0 && queue.name().is_fifo() {
-            let text = "SQS searches only the first 120,000 messages for a free group, so later groups wait; spread the \
-                        messages over more groups";
+            let text = "SQS checks only the first 120,000 messages for an available message group, so later \
+                        groups are blocked; spread the messages over more groups";
             findings.block("groups", text);
         }
     }
@@ -173,12 +177,19 @@ fn log_changes(queue: &str, before: &Settings, now: &Settings) {
     }
     if let Some(retention) = now.retention.filter(|_| now.retention < before.retention) {
         let seconds = retention.as_secs();
-        tracing::warn!(target: "windlass::sqs", queue, seconds, "the retention period was shortened, and SQS deletes older messages");
+        tracing::warn!(
+            target: "windlass::sqs", queue, seconds,
+            "the queue's retention period was shortened, so SQS will delete messages that are older than \
+             the new period"
+        );
     }
     match &now.policy {
         _ if before.policy == Policy::Unknown || before.policy == now.policy => {}
         Policy::Moves { target, receives } => {
-            tracing::info!(target: "windlass::sqs", queue, dead_letter_queue = target, receives, "following a new redrive policy");
+            tracing::info!(
+                target: "windlass::sqs", queue, dead_letter_queue = target, receives,
+                "the queue has a new redrive policy"
+            );
         }
         _ => tracing::info!(target: "windlass::sqs", queue, "the redrive policy was removed"),
     }
@@ -193,15 +204,17 @@ pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
         Policy::Moves { target, receives } => (
             ErrorKind::Unsupported,
             format!(
-                "the redrive policy moves a message to \"{target}\" after {receives}; use `stats`, or remove the policy"
+                "the redrive policy moves a message to \"{target}\" when its receive count exceeds \
+                 {receives}; use `stats` instead, or remove the policy"
             ),
         ),
         Policy::Unknown => (
             ErrorKind::Refused,
-            "a redrive policy could move the message; allow `sqs:GetQueueAttributes` to rule that out"
+            "a redrive policy could dead-letter the messages; allow `sqs:GetQueueAttributes`, so that \
+             windlass can check for one"
                 .to_owned(),
         ),
     };
-    let text = format!("SQS counts each look as a receive, and {text}");
+    let text = format!("SQS counts browsing as receiving, and {text}");
     Err(Error::new(kind, queue.operation).with_message(text).with_context("queue", &queue.text))
 }

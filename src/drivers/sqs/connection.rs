@@ -164,7 +164,8 @@ impl Connection {
             request.set_queue_owner_aws_account_id(name.account().map(Into::into)).send()
         });
         let empty = || {
-            Error::new(ErrorKind::Other, operation).with_message("the reply has no URL; check the endpoint")
+            Error::new(ErrorKind::Other, operation)
+                .with_message("the response has no queue URL; check the endpoint")
         };
         let url = found.await?.queue_url.ok_or_else(empty)?;
         self.urls.lock().unwrap_or_else(PoisonError::into_inner).insert(queue.to_owned(), url.clone());
@@ -249,8 +250,12 @@ impl Session {
         let has_login = has_login(endpoint);
         if has_login {
             let login = endpoint.login().await?;
-            let incomplete =
-                || invalid("set both the user (the access key id) and the password (its secret), or none");
+            let incomplete = || {
+                invalid(
+                    "set both the user (the access key id) and the password (the secret access \
+                     key), or neither",
+                )
+            };
             let (key, secret) = login.user.zip(login.password).ok_or_else(incomplete)?;
             let credentials = Credentials::new(key, secret, None, None, "windlass");
             builder = builder.credentials_provider(credentials).identity_cache(IdentityCache::no_cache());

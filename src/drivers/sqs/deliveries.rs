@@ -212,14 +212,19 @@ impl Deliveries {
             }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
             Action::Retry { message, .. } if self.must_hold(message) => {
-                let text = "SQS cannot store the cause of a refused dead letter in this message";
+                let text = "the dead-letter queue refused the message, and SQS cannot requeue it without \
+                            losing its cause";
                 return Err(Error::new(ErrorKind::Refused, "settle")
                     .with_message(text)
                     .with_transient(false));
             }
             Action::Retry { delay, .. } => {
                 if *delay > left && !self.has_shortened_delay.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(target: "windlass::sqs", queue = self.queue.text, "a retry comes early, because SQS hides a message for at most 12 hours");
+                    tracing::warn!(
+                        target: "windlass::sqs", queue = self.queue.text,
+                        "a message will be retried earlier than requested, because SQS limits the visibility \
+                         timeout to 12 hours"
+                    );
                 }
                 self.replace(token, action, left.min(*delay)).await
             }
@@ -243,7 +248,11 @@ impl Deliveries {
         };
         let error = Box::pin(self.publisher.copy(queue, &copy, Some(delay))).await.err()?;
         let (id, error) = (copy.id(), Chain(&error));
-        tracing::warn!(target: "windlass::sqs", queue, id, error = %Escaped(&error), "cannot copy a message, so it returns unchanged");
+        tracing::warn!(
+            target: "windlass::sqs", queue, id, error = %Escaped(&error),
+            "failed to replace a message with a copy, so the original will be redelivered and a redrive \
+             policy may dead-letter it"
+        );
         Some(delay)
     }
 

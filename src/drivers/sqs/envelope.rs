@@ -61,13 +61,13 @@ pub(super) fn warning(body: &[u8]) -> Option<&'static str> {
     let text = str::from_utf8(body).ok()?;
     if open(text, &Body::EventBridge).is_some() {
         return Some(
-            "the handler gets whole events of Amazon EventBridge; to get their `detail`, set the option \
-             `Body::EventBridge`",
+            "the handler is receiving whole Amazon EventBridge events; to receive only their `detail`, set \
+             the source's body option to `Body::EventBridge`",
         );
     }
     open_notification(text).map(|_| {
-        "the handler gets the envelopes of Amazon SNS; open them with the option `Body::Sns`, or turn on raw \
-         delivery in the subscription"
+        "the handler is receiving messages in Amazon SNS envelopes; unwrap them with the `Body::Sns` option, \
+         or turn on raw message delivery in the subscription"
     })
 }
 

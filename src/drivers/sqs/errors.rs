@@ -42,7 +42,8 @@ where
     let mut causes = successors(error.source(), |&cause| cause.source());
     if let Some(cause) = causes.find(|cause| cause.is::<CredentialsError>()) {
         let cause = without_identity(&Chain(cause).to_string());
-        let text = format!("cannot load AWS credentials: {cause}; set them as for the AWS command line");
+        let text =
+            format!("cannot load AWS credentials: {cause}; configure them as you would for the AWS CLI");
         return Error::new(ErrorKind::Unauthorized, operation).with_message(text).with_transient(true);
     }
     let kind = match &error {
@@ -77,7 +78,7 @@ pub(super) fn of_reply(
         _ if kind == ErrorKind::NotFound => return missing(operation, queue),
         Some(code) => format!("{code}: {}{fix}", without_identity(message.unwrap_or_default())),
         None => {
-            format!("the reply with HTTP status {status} is not from SQS; check the endpoint and the proxy")
+            format!("the response (HTTP status {status}) is not from SQS; check the endpoint and the proxy")
         }
     };
     Error::new(kind, operation).with_transient(is_transient).with_message(text).with_context("queue", queue)
@@ -97,18 +98,18 @@ fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str
             (Unauthorized, false, "")
         }
         "ExpiredToken" => (Unauthorized, true, "; renew the credentials"),
-        "RequestExpired" => (Unauthorized, true, "; check the clock of this machine"),
+        "RequestExpired" => (Unauthorized, true, "; check the system clock"),
         "AccessDenied" | "NotAuthorized" | "OptInRequired" => {
             (Refused, false, "; see `docs/brokers/sqs.md` for the permissions")
         }
         "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
-        "OverLimit" => (Refused, true, "; too many messages may be in flight, or wait for a retry"),
+        "OverLimit" => (Refused, true, "; too many messages may be in flight or waiting for a retry"),
         "QueueDeletedRecently" | "PurgeQueueInProgress" => (Refused, true, "; try again in a minute"),
         "KMS.AccessDenied" | "KmsAccessDenied" => {
-            (Refused, false, "; allow `kms:Decrypt` and `kms:GenerateDataKey` on the key of the queue")
+            (Refused, false, "; allow `kms:Decrypt` and `kms:GenerateDataKey` on the queue's KMS key")
         }
         code if code.starts_with("KMS.") || code.starts_with("Kms") => {
-            (Refused, false, "; check the KMS key of the queue")
+            (Refused, false, "; check the queue's KMS key")
         }
         "UnsupportedOperation" | "InvalidAction" | "UnknownOperation" => (Unsupported, false, ""),
         "ValidationError" | "BatchRequestTooLong" | "RequestEntityTooLarge" => (Invalid, false, ""),

@@ -70,7 +70,7 @@ async fn exchange(
     request: HttpRequest,
     limit: Option<Duration>,
 ) -> Result<HttpResponse, BoxError> {
-    let body = request.body().bytes().ok_or("the body is a stream")?.to_vec();
+    let body = request.body().bytes().ok_or("streaming request bodies are not supported")?.to_vec();
     let mut request = reqwest::Request::try_from(request.try_into_http1x()?.map(|_| body))?;
     *request.timeout_mut() = limit;
     let mut reply = client.execute(request).await?;

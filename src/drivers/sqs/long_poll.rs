@@ -100,7 +100,9 @@ impl LongPoll {
         let receiving = AssertUnwindSafe(Box::pin(self.deliveries.receive(room, WAIT))).catch_unwind();
         let received = match within(&SystemClock, WAIT + LIMIT, receiving).await {
             Some(Ok(received)) => received,
-            Some(Err(_)) => Err(Error::new(ErrorKind::Other, "receive").with_message("the client panicked")),
+            Some(Err(_)) => {
+                Err(Error::new(ErrorKind::Other, "receive").with_message("the AWS SDK client panicked"))
+            }
             None => Err(Error::new(ErrorKind::Timeout, "receive")),
         };
         if let Err(error) = &received {
@@ -117,7 +119,10 @@ impl LongPoll {
         let requeued = within(&SystemClock, LIMIT, Box::pin(self.deliveries.requeue(left))).await;
         if let Err(error) = requeued.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle"))) {
             let error = Chain(&error);
-            tracing::warn!(target: "windlass::sqs", queue, error = %Escaped(&error), "cannot requeue messages; they return after their lease");
+            tracing::warn!(
+                target: "windlass::sqs", queue, error = %Escaped(&error),
+                "failed to requeue messages; they will be redelivered when their visibility timeout expires"
+            );
         }
     }
 }

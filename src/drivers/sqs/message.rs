@@ -109,7 +109,8 @@ pub(super) fn identifier(message: &Message, name: &str) -> Result<Option<String>
         Some(scalar) => Some(json::write_value(name, scalar)?.to_string()),
     };
     text.map(Some).ok_or_else(|| {
-        let text = format!("SQS cannot use the value of the header `{name}`; set it to a text or a number");
+        let text =
+            format!("SQS does not support the value of the `{name}` header; set it to a string or a number");
         Error::new(ErrorKind::Invalid, "publish").with_message(text)
     })
 }

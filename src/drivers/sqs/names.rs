@@ -50,9 +50,8 @@ impl<'a> Name<'a> {
         if native.len() <= 80 && native.strip_suffix(FIFO).unwrap_or(&native).chars().all(is_allowed) {
             return Ok(());
         }
-        let text = format!(
-            "no queue of SQS can have the name {native:?}; use at most 80 letters, digits, `-` and `_`"
-        );
+        let text =
+            format!("{native:?} is not a valid SQS queue name; use at most 80 letters, digits, `-` and `_`");
         Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
     }
 

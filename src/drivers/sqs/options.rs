@@ -88,7 +88,8 @@ impl Sqs {
 
     fn backend(self) -> Result<SqsBackend> {
         let Some(region) = self.config.region().cloned() else {
-            let text = "there is no region; write `sqs://eu-central-1`, or set AWS_REGION";
+            let text = "the AWS region is missing; write it in the URL, as in `sqs://eu-central-1`, or set \
+                        `AWS_REGION`";
             return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
         };
         let (lease, publish_limit) = (self.lease(), self.endpoint.publish_timeout.unwrap_or(LIMIT));
@@ -168,8 +169,8 @@ pub(super) fn region(url: &Url) -> Result<Option<Region>> {
             Ok(Some(Region::new(name.to_lowercase())))
         }
         _ => Err(invalid(
-            "write `sqs:`, `sqs://eu-central-1` or `sqs://eu-central-1?endpoint=http://localhost:4566`, without a \
-             queue or a database",
+            "an SQS URL can contain only a region and parameters, not a queue or a database; write `sqs:`, \
+             `sqs://eu-central-1` or `sqs://eu-central-1?endpoint=http://localhost:4566`",
         )),
     }
 }
@@ -187,12 +188,14 @@ pub(super) fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
     let mut host = match &url.hosts[..] {
         hosts if hosts == url.written_hosts => return Ok(text),
         [host] => host.clone(),
-        _ => return Err(invalid("SQS has one endpoint; set `host` to one name")),
+        _ => return Err(invalid("SQS does not support multiple hosts; set `host` to a single name")),
     };
     let base = given.as_ref().and_then(|given| given.hosts.first());
     if host.name.is_empty() || url.written_hosts.iter().any(|region| region.name == host.name) {
-        host.name =
-            base.ok_or_else(|| invalid("a port needs a host; set `host` or `endpoint`"))?.name.clone();
+        host.name = base
+            .ok_or_else(|| invalid("a port is set without a host; set `host` or `endpoint`"))?
+            .name
+            .clone();
     }
     host.port = host.port.or(base.and_then(|base| base.port));
     let is_local = host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -235,7 +238,7 @@ fn profile_first(
 fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
     if tls.server_name.is_some() {
         return Err(invalid(
-            "SQS has no `tls_server_name`; use that name in `endpoint`, or set `tls_verify=ca`",
+            "SQS does not support `tls_server_name`; use that name in `endpoint`, or set `tls_verify=ca`",
         ));
     }
     let of_environment = || {
@@ -245,7 +248,10 @@ fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
     };
     let of_environment = of_environment().filter(|_| !config.get_origin("endpoint_url").is_client_config());
     if of_environment.as_deref().or(config.endpoint_url()).is_some_and(|url| split_scheme(url).0 != "https") {
-        return Err(invalid("the settings ask for TLS; use an endpoint that starts with `https://`"));
+        return Err(invalid(
+            "the settings require TLS, but the endpoint is not encrypted; use an endpoint that starts \
+             with `https://`",
+        ));
     }
     Ok(())
 }

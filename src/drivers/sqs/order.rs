@@ -51,7 +51,7 @@ pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message
         if SystemClock.now() >= end || bytes >= MAX_BYTES {
             tracing::warn!(
                 target: "windlass::sqs", queue = deliveries.queue.text, sorted = all.len(),
-                "there are too many dead letters to sort at once, so SQS decides which of them come first"
+                "there are too many dead letters to sort, so they may be processed out of order"
             );
             break;
         }

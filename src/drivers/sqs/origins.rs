@@ -71,7 +71,10 @@ async fn only_source(queue: &Queue) -> Option<String> {
         Ok(_) => None,
         Err(error) => {
             let (queue, error) = (&queue.text, Chain(error));
-            tracing::warn!(target: "windlass::sqs", queue, error = %Escaped(&error), "cannot find the origin of some dead letters");
+            tracing::warn!(
+                target: "windlass::sqs", queue, error = %Escaped(&error),
+                "failed to find the original queue of some dead letters"
+            );
             None
         }
     }

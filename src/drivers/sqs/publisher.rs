@@ -65,8 +65,8 @@ impl Lane {
     }
 
     async fn send(&self, queue: &str, draft: Draft) -> Result<()> {
-        let fix =
-            "send less, because SQS also counts the id and the headers, and a binary body grows by a third";
+        let fix = "send a smaller message; the size includes the id and the headers, and Base64 adds a third \
+                   to a binary body";
         // SQS itself reports such a message as invalid, and programs rely on that kind.
         check_size("publish", draft.bytes(), MAX_BYTES, fix).map_err(|refused| {
             let invalid = Error::new(ErrorKind::Invalid, "publish").with_context("queue", queue);
@@ -88,11 +88,15 @@ impl Publisher {
         if delay > LONGEST_DELAY {
             return refused(
                 ErrorKind::Invalid,
-                "SQS delays a message by at most 15 minutes; publish it later",
+                "SQS can delay a message by at most 15 minutes; use a shorter delay, or publish the \
+                 message later",
             );
         }
         if !delay.is_zero() && is_fifo {
-            return refused(ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue");
+            return refused(
+                ErrorKind::Unsupported,
+                "SQS does not support per-message delays on a FIFO queue",
+            );
         }
         let (is_dead, delay) = (is_dead_letter_queue(queue), Some(delay).filter(|delay| !delay.is_zero()));
         if message.is_copy() && message.metadata::<Properties>().is_some() {
@@ -144,9 +148,13 @@ impl Publisher {
             _ => error,
         })?;
         let text = match DeadLetter::of(&sent) {
-            None => "SQS has no room for the cause of a dead letter, so only this log has it",
+            None => {
+                "a dead letter is at the SQS size or attribute limit, so its cause could not be stored and \
+                 appears only in this log line"
+            }
             Some(_) if copy::is_full(letter) => {
-                "a dead letter has 10 attributes, so one is in `windlass-properties` until it is redriven"
+                "a dead letter is at the SQS limit of 10 message attributes, so one of them was moved into \
+                 `windlass-properties`; a redrive will restore it"
             }
             Some(_) => return Ok(()),
         };

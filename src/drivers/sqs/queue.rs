@@ -100,7 +100,9 @@ impl Queue {
         };
         let policy = match all.get(&Attribute::RedrivePolicy).filter(|text| !text.is_empty()) {
             Some(text) => read_policy(self.name(), text).ok_or_else(|| {
-                let text = format!("the redrive policy `{text}` lacks a target; correct it");
+                let text = format!(
+                    "the redrive policy `{text}` has no valid `deadLetterTargetArn`; correct the policy"
+                );
                 Error::new(ErrorKind::Invalid, self.operation)
                     .with_message(text)
                     .with_context("queue", &self.text)

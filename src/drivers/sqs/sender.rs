@@ -144,7 +144,7 @@ pub(super) fn for_caller(error: Error) -> Error {
 }
 
 fn no_id() -> Error {
-    Error::new(ErrorKind::Other, "publish").with_message("the reply has no message id")
+    Error::new(ErrorKind::Other, "publish").with_message("the response has no message id")
 }
 
 impl Outlet for Sender {

@@ -56,9 +56,12 @@ async fn exists(queue: &Queue, target: &str) -> Result<Option<bool>> {
 fn chosen(queue: &Queue, target: &str) -> Result<String> {
     let text = match queue.sibling(target) {
         Some(target) if Name::new(&target).native() != queue.name().native() => return Ok(target),
-        Some(_) => "dead letters would return to their handler; set `dead_letter_queue` to another queue",
+        Some(_) => {
+            "dead letters would be redelivered to the handler that failed them; set `dead_letter_queue` to \
+             another queue"
+        }
         None if !queue.name().is_plain() => return Ok(target.to_owned()),
-        None => "the dead-letter queue is in another account or region; name both queues by their ARNs",
+        None => "the dead-letter queue is in another account or region; specify both queues by their ARNs",
     };
     Err(Error::new(ErrorKind::Invalid, queue.operation).with_message(text).with_context("queue", &queue.text))
 }
@@ -81,7 +84,9 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading `{default}` until it is empty; set the option `dead_letter_queue` to read `{target}` now", default = Escaped(&default), target = Escaped(&target)
+        "reading dead letters from `{default}` until it is empty; to read the redrive policy's target \
+         `{target}` now, set the `dead_letter_queue` option",
+        default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)
 }
@@ -101,7 +106,10 @@ async fn has_messages(queue: &Queue, other: &str) -> Result<bool> {
 /// Refuses `orders-dlq` in a call that is meant for `orders`.
 pub(super) fn refuse_native_name(operation: &'static str, queue: &str) -> Result<()> {
     let Some(origin) = Name::new(queue).native_origin() else { return Ok(()) };
-    let text =
-        format!("`{queue}` is a dead-letter queue, whose name is `{}` here", dead_letter_queue(&origin));
+    let text = format!(
+        "`{queue}` is the SQS name of a dead-letter queue, which windlass calls `{}`; use the name of its \
+         main queue instead",
+        dead_letter_queue(&origin)
+    );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }

@@ -164,6 +164,6 @@ async fn a_source_warns_if_its_queue_has_one_replica_in_a_cluster() {
         let broker = windlass::open(&url).await.unwrap();
         broker.create_queue(queue).await.unwrap();
         broker.source(queue).await.unwrap().close().await.unwrap();
-        assert_eq!(logs.count("has one replica"), warnings, "{queue}: {}", logs.text());
+        assert_eq!(logs.count("has only one replica"), warnings, "{queue}: {}", logs.text());
     }
 }

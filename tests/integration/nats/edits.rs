@@ -168,10 +168,10 @@ async fn changes_that_can_cost_messages_are_logged_once_and_the_source_goes_on()
     broker.delete_queue("ORDERS@billing").await.unwrap();
     let expected = [
         "`inactive_threshold`",
-        "has got the filters",
-        "is at its limits",
+        "had its filters changed",
+        "is at or near its limits",
         "is sealed",
-        "a redrive can fail",
+        "a redrive may fail",
     ];
     until("all are logged", async || expected.iter().all(|part| logs.text().contains(part))).await;
     ack_when_ready(&source).await;
@@ -187,7 +187,7 @@ async fn no_dead_letter_goes_to_a_queue_that_has_begun_to_delete_them() {
     plain.edit_stream("orders~dlq", json!({ "max_msgs": 10, "discard": "old" })).await;
     broker.publish("orders", "lamp").await.unwrap();
     let held = receive(&source).await;
-    until("a look finds it", async || logs.text().contains("dead-lettering fails")).await;
+    until("a look finds it", async || logs.text().contains("dead-lettering will fail")).await;
     assert_error(
         source.nack(held.receipt, Nack::dead_letter("test")).await,
         ErrorKind::Unsupported,

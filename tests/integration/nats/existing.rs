@@ -173,7 +173,7 @@ async fn a_deleted_consumer_is_named_and_never_created_again() {
     plain.call("CONSUMER.DELETE.ORDERS.billing", Value::Null).await;
     let error = until_some("the source fails", async || source.receive().await.err()).await;
     assert!(assert_error::<()>(Err(error), ErrorKind::NotFound, "no consumer \"billing\"").is_transient());
-    assert_error(broker.source("ORDERS").await, ErrorKind::NotFound, "set the option `group`");
+    assert_error(broker.source("ORDERS").await, ErrorKind::NotFound, "set the `group` option");
     assert_eq!(plain.call("CONSUMER.NAMES.ORDERS", Value::Null).await["total"], 0);
     plain.add_consumer("ORDERS", "billing", json!({})).await;
     plain.publish("orders.paid", "lamp").await;
@@ -206,7 +206,7 @@ async fn publishing_needs_a_subject_of_the_stream() {
     {
         assert_error(broker.publish_to("ORDERS", subject, "").await, ErrorKind::Invalid, "wildcards");
     }
-    assert_error(broker.delete_queue("ORDERS").await, ErrorKind::Unsupported, "another program");
+    assert_error(broker.delete_queue("ORDERS").await, ErrorKind::Unsupported, "another application");
     assert_eq!((plain.count("ORDERS").await, plain.count("OTHER").await), (1, 0));
 }
 

@@ -110,7 +110,7 @@ async fn a_silent_connection_is_reported_and_replaced() {
 
     proxy.swallow(Direction::ToClient, true);
     assert_error(broker.publish("orders", "unconfirmed").await, ErrorKind::Unconfirmed, "did not answer");
-    assert!(next().await.to_string().contains("answers no ping"));
+    assert!(next().await.to_string().contains("did not respond to a ping"));
     proxy.swallow(Direction::ToClient, false);
     until("publishing works", async || broker.publish("orders", "confirmed").await.is_ok()).await;
     assert!(matches!(next().await, ConnectionEvent::Connected { .. }));
@@ -196,5 +196,5 @@ async fn a_message_that_has_found_no_leader_in_time_is_refused() {
         Some(broker.publish("remote", "").await)
             .filter(|result| result.as_ref().unwrap_err().kind() != ErrorKind::Unconfirmed)
     });
-    assert!(assert_error(refused.await, ErrorKind::Refused, "out of reach").is_transient());
+    assert!(assert_error(refused.await, ErrorKind::Refused, "disabled or unreachable").is_transient());
 }

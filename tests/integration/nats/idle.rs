@@ -201,5 +201,5 @@ async fn a_stop_after_a_retry_does_not_warn_about_the_order_of_an_empty_queue() 
     }
     source.release_with(vec![retried.receipt]).await.unwrap();
     source.close().await.unwrap();
-    assert_eq!(logs.count("may lose their order"), 0, "{}", logs.text());
+    assert_eq!(logs.count("may be redelivered out of order"), 0, "{}", logs.text());
 }

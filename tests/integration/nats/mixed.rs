@@ -45,7 +45,7 @@ async fn a_second_restart_in_a_row_warns_about_the_order() {
     }
     for (held, warnings) in [(20, 0), (5, 1)] {
         hold_and_stop(&broker, "orders", held).await;
-        assert_eq!(logs.count("may lose their order"), warnings, "{}", logs.text());
+        assert_eq!(logs.count("may be redelivered out of order"), warnings, "{}", logs.text());
     }
 }
 

@@ -106,7 +106,11 @@ async fn redriven_messages_must_neither_expire_nor_be_the_dead_letters() {
     let (_nats, plain, broker) = with_stream().await;
     broker.create_queue("ORDERS@billing").await.unwrap();
     let looping = group("billing").with_dead_letter_queue("ORDERS@billing");
-    assert_error(broker.source_with("ORDERS", &looping).await, ErrorKind::Invalid, "return to their handler");
+    assert_error(
+        broker.source_with("ORDERS", &looping).await,
+        ErrorKind::Invalid,
+        "redelivered to the handler",
+    );
     plain.edit_stream("ORDERS@billing", json!({ "max_age": 3_600_000_000_000_u64 })).await;
     assert_error(broker.source_with("ORDERS", &group("billing")).await, ErrorKind::Unsupported, "`max_age`");
     assert_error(broker.source_with("ORDERS", &group("a%b")).await, ErrorKind::Invalid, "`group`");

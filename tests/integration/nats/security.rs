@@ -150,8 +150,8 @@ async fn a_credentials_file_logs_in() {
     let url = |file| format!("{}?creds={}", nats.url(), nats.file(file));
     assert_connects(&url("right")).await;
     assert_refused(&url("wrong"), ErrorKind::Unauthorized, "login refused").await;
-    assert_refused(&url("other"), ErrorKind::Invalid, "no seed").await;
-    assert_refused(&url("s3cr3t"), ErrorKind::Invalid, "cannot read the file of `creds`").await;
+    assert_refused(&url("other"), ErrorKind::Invalid, "does not contain a user NKey seed").await;
+    assert_refused(&url("s3cr3t"), ErrorKind::Invalid, "cannot read the `creds` file").await;
 }
 
 #[tokio::test]

@@ -11,14 +11,14 @@ use crate::support::{Ports, until, until_some};
 #[tokio::test]
 async fn a_wrong_url_is_refused_with_the_fix() {
     for (rest, part) in [
-        ("", "there is no host"),
-        ("127.0.0.1:1/0", "no path"),
+        ("", "the URL has no host"),
+        ("127.0.0.1:1/0", "cannot have a path"),
         ("127.0.0.1:1?cred=a", "`cred` is unknown"),
         ("127.0.0.1:1?lease_ms=999", "at least 1 s"),
         ("127.0.0.1:1?replicas=0", "replicas"),
         ("127.0.0.1:1?domain=a%20b", "domain"),
         ("127.0.0.1:1?domain=a&api_prefix=b", "not both"),
-        ("a:b@127.0.0.1:1,nats://c:d@127.0.0.1:1", "differ in their logins"),
+        ("a:b@127.0.0.1:1,nats://c:d@127.0.0.1:1", "different credentials"),
         ("127.0.0.1:1?inbox_prefix=a.>", "inbox_prefix"),
     ] {
         assert_error(windlass::open(&format!("nats://{rest}")).await, ErrorKind::Invalid, part);

@@ -38,7 +38,7 @@ async fn a_refused_publish_names_its_fix_and_leaves_the_key_free() {
         (Once::new("a", HOUR), 1, ErrorKind::Invalid, "300s"),
         (Once::new("a", Duration::from_secs(60)), 1, ErrorKind::Invalid, "300s"),
         (key.clone().with_delay(Duration::from_secs(1)), 1, ErrorKind::Unsupported, "FIFO"),
-        (key.clone(), 1_100_000, ErrorKind::Invalid, "send less"),
+        (key.clone(), 1_100_000, ErrorKind::Invalid, "send a smaller message"),
     ] {
         let error = broker.publish_once(queue, vec![b'1'; size], once).await.unwrap_err();
         assert!(error.kind() == kind && error.to_string().contains(text), "{error}");

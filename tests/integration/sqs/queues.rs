@@ -64,7 +64,7 @@ async fn creating_waits_for_the_name_of_a_deleted_queue() {
     let (broker, logs) = (gateway.await.broker(), Logs::default());
     let _guard = log_to(logs.clone());
     broker.create_queue("reserved").await.unwrap();
-    assert_eq!(logs.count("reserves the name"), 1);
+    assert_eq!(logs.count("this name was deleted recently"), 1);
 }
 
 #[tokio::test]
