@@ -215,10 +215,10 @@ impl Admin {
                     _ => return Err(error),
                 }
             }
-            tracing::info!(change = step.text, "changed the broker");
+            tracing::info!(change = step.text, "applied a change to the broker");
         }
         for conflict in &survey.conflicts {
-            tracing::warn!(conflict, "the broker differs from the deployment");
+            tracing::warn!(conflict, "the broker's configuration conflicts with the deployment");
         }
         Ok(survey.plan())
     }

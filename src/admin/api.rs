@@ -47,11 +47,14 @@ impl Api {
             .filter(|url| url.has_host() && matches!(url.scheme(), "http" | "https"))
             .filter(|url| !admin.url.contains(['@', '?', '#']) && !url.cannot_be_a_base())
             .ok_or_else(|| {
-                invalid("`url` must look like https://host:15671; user and password are separate arguments")
+                invalid(
+                    "`url` must look like https://host:15671; pass the user and password as separate \
+                     arguments",
+                )
             })?;
         let identity = admin.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &*key.0));
         let tls = http::tls_config(admin.ca.as_deref(), identity)
-            .map_err(|error| invalid("the TLS settings cannot be used").with_source(error))?;
+            .map_err(|error| invalid("the TLS settings are invalid").with_source(error))?;
         let client = http::client(tls, HeaderMap::new())
             .map_err(|error| Error::new(ErrorKind::Other, operation).with_source(error))?;
         let (user, password) = (&admin.user.0, &admin.password.0);
@@ -116,7 +119,7 @@ impl Api {
         match within(&*self.clock, self.timeout, self.exchange(method, url, body)).await {
             Some(answer) => answer,
             None => {
-                let text = format!("no answer within {:?}", self.timeout);
+                let text = format!("the management API did not respond within {:?}", self.timeout);
                 Err(self.error(ErrorKind::Timeout).with_message(text))
             }
         }
@@ -144,13 +147,13 @@ impl Api {
             Failure::Certificate(error) => {
                 let first = trust_store_fix();
                 let text = format!(
-                    "the certificate was refused; {first}see `Admin::ca` and `Admin::client_certificate`"
+                    "a TLS certificate was rejected; {first}check `Admin::ca` and `Admin::client_certificate`"
                 );
                 self.error(ErrorKind::Refused).with_message(text).with_transient(false).with_source(error)
             }
             Failure::Disconnected(error) => self.error(ErrorKind::Disconnected).with_source(error),
             Failure::TooLarge => {
-                let text = format!("the answer is larger than {MAX_BYTES} bytes; {NOT_RABBITMQ}");
+                let text = format!("the response exceeds the limit of {MAX_BYTES} bytes; {NOT_RABBITMQ}");
                 self.error(ErrorKind::Other).with_message(text).with_transient(false)
             }
         }
@@ -177,7 +180,7 @@ impl Api {
     }
 }
 
-const NOT_RABBITMQ: &str = "check that `url` is the management API of RabbitMQ";
+const NOT_RABBITMQ: &str = "check that `url` points to the RabbitMQ management API";
 
 impl Request {
     pub(super) fn put<const N: usize>(path: [&str; N], body: Value) -> Self {

@@ -178,19 +178,21 @@ impl Deployment {
         }
         if self.topics.contains(&self.dead_letter_exchange) {
             return invalid(format!(
-                "{:?} is a topic and `dead_letter_exchange`; rename one of them",
+                "{:?} is used both as a topic and as the `dead_letter_exchange`; rename one of them",
                 self.dead_letter_exchange
             ));
         }
         for (queue, policy) in &self.queues {
             if is_dead_letter_queue(queue) {
                 return invalid(format!(
-                    "remove the queue {queue:?}; dead-letter queues are created by default"
+                    "queue {queue:?} is a dead-letter queue, and those are created automatically; remove it \
+                     from the deployment"
                 ));
             }
             if let Some(key) = OWN_KEYS.into_iter().find(|key| policy.contains_key(*key)) {
                 return invalid(format!(
-                    "remove `{key}` from the queue {queue:?}; it always has a fixed value"
+                    "`{key}` cannot be set for queue {queue:?}, because windlass sets it; remove it from the \
+                     deployment"
                 ));
             }
         }
@@ -200,7 +202,7 @@ impl Deployment {
             return invalid("`user` is empty, or cannot be part of a URL; choose another name".to_owned());
         }
         if self.user.is_none() && self.password.is_some() {
-            return invalid("there is a password, but no `user`; set both or neither".to_owned());
+            return invalid("a password is set, but `user` is not; set both or neither".to_owned());
         }
         if !(1..=MAX_AGE_DAYS).contains(&self.dead_letter_max_age_days) {
             return invalid(format!("`dead_letter_max_age_days` must be from 1 to {MAX_AGE_DAYS}"));

@@ -22,7 +22,8 @@ impl Admin {
             let query = format!("page={number}&page_size=500&columns={COLUMNS}");
             let mut page = api.get_with(&["queues", vhost], Some(&query)).await?.ok_or_else(|| {
                 let text = format!(
-                    "the virtual host {vhost:?} is unknown; check that both URLs name the same cluster"
+                    "the management API cannot find virtual host {vhost:?}; check that its URL and the \
+                     broker URL point to the same cluster"
                 );
                 Error::new(ErrorKind::Refused, OPERATION).with_message(text).with_transient(false)
             })?;

@@ -107,7 +107,8 @@ impl<'a> Survey<'a> {
     async fn spare(&mut self, first: usize, name: &str, path: &[&str]) -> Result<()> {
         if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
             let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
-            self.conflicts.push(format!("{name} exists, and stays as it is; `Admin::apply` would {steps}"));
+            self.conflicts
+                .push(format!("{name} already exists and is left unchanged; `Admin::apply` would {steps}"));
         }
         Ok(())
     }
@@ -128,14 +129,17 @@ impl<'a> Survey<'a> {
     async fn user(&mut self, deployment: &Deployment) -> Result<()> {
         let Some(user) = deployment.user.as_ref().map(|user| user.0.as_str()) else { return Ok(()) };
         if user == self.api.user() {
-            return Err(self.api.invalid("`user` is the administrator; give services a user of their own"));
+            return Err(self
+                .api
+                .invalid("`user` is the same as the administrator's login; give the service its own user"));
         }
         let found = self.api.get(&["users", user]).await?;
         match (&found, &deployment.password) {
             (None, None) => {
-                return Err(self
-                    .api
-                    .invalid("`user` does not exist; set its password with `Deployment::password`"));
+                return Err(self.api.invalid(
+                    "`user` does not exist on the broker; to create it, set a password with \
+                     `Deployment::password`",
+                ));
             }
             (None, Some(password)) => {
                 let body = json!({"password": password.0, "tags": ""});
@@ -187,7 +191,8 @@ impl<'a> Survey<'a> {
     fn conflict(&mut self, name: &str, differences: &[String], fix: &str) {
         if !differences.is_empty() {
             let differences = differences.join(", ");
-            self.conflicts.push(format!("{name} has other settings ({differences}); {fix} and apply again"));
+            self.conflicts
+                .push(format!("{name} has different settings ({differences}); {fix} and apply again"));
         }
     }
 
@@ -273,8 +278,9 @@ impl<'a> Survey<'a> {
             && let Some(policy) = self.api.get(&["policies", self.vhost, other]).await?
             && policy["priority"].as_i64() >= Some(PRIORITY)
         {
-            let text =
-                format!("policy {other:?} replaces {own:?}; give {other:?} a priority below {PRIORITY}");
+            let text = format!(
+                "policy {other:?} takes precedence over {own:?}; give {other:?} a priority below {PRIORITY}"
+            );
             self.conflicts.push(text);
         }
         if let Some(other) = found["operator_policy"].as_str()

@@ -32,12 +32,15 @@ impl Topology {
 
 fn check_exchange(exchange: &ExchangeSpec) -> Result<()> {
     if exchange.name.is_empty() {
-        return Err(invalid(exchange, "is the default exchange, which always exists; leave it out"));
+        return Err(invalid(
+            exchange,
+            "is the default exchange, which always exists; remove it from the topology",
+        ));
     }
     if exchange.kind.is_empty() {
         return Err(invalid(
             exchange,
-            "has no type; use `direct`, `fanout`, `topic`, `headers` or that of a plugin",
+            "has no type; use `direct`, `fanout`, `topic`, `headers` or a plugin's exchange type",
         ));
     }
     check_length(exchange, "a type", &exchange.kind)?;
@@ -48,14 +51,15 @@ fn check_queue(queue: &QueueSpec) -> Result<()> {
     if queue.stem.is_empty() {
         return Err(invalid(
             queue,
-            "needs a name; for a unique one, pass a prefix to `QueueSpec::temporary`",
+            "has an empty name; to generate a unique name, pass a prefix to `QueueSpec::temporary`",
         ));
     }
     if queue.name.starts_with("amq.") {
         return Err(invalid(queue, "starts with `amq.`, which RabbitMQ reserves; choose another name"));
     }
     if queue.kind() == Some("quorum") && (!queue.durable || queue.exclusive || queue.auto_delete) {
-        let text = "is a quorum queue, which must be durable, and neither exclusive nor auto-delete; use a classic queue";
+        let text = "is a quorum queue, so it must be durable, and cannot be exclusive or auto-delete; use a \
+            classic queue instead";
         return Err(invalid(queue, text));
     }
     check_arguments(queue, &queue.arguments)
@@ -63,13 +67,13 @@ fn check_queue(queue: &QueueSpec) -> Result<()> {
 
 fn check_binding(binding: &BindingSpec) -> Result<()> {
     if binding.source.is_empty() {
-        let text =
-            "uses the default exchange, which has no bindings; leave it out, and `publish` to the queue";
+        let text = "is not allowed, because the default exchange cannot have bindings; remove it, and \
+            `publish` directly to the queue";
         return Err(invalid(binding, text));
     }
     check_length(&binding.destination, "a binding key", &binding.key)?;
     if binding.key.contains('\0') {
-        return Err(invalid(binding, "has a NUL in its key; remove it"));
+        return Err(invalid(binding, "has a NUL character in its key; remove that character"));
     }
     check_arguments(binding, &binding.arguments)
 }
@@ -99,7 +103,14 @@ fn check_argument(object: &dyn Display, name: &str, value: &HeaderValue) -> Resu
         HeaderValue::F64(number) => number.is_finite(),
         _ => true,
     };
-    if is_finite { Ok(()) } else { Err(invalid(object, &format!("needs a finite number for {name:?}"))) }
+    if is_finite {
+        Ok(())
+    } else {
+        Err(invalid(
+            object,
+            &format!("has a NaN or infinite value in the argument {name:?}; use a finite number"),
+        ))
+    }
 }
 
 fn check_length(object: &dyn Display, part: &str, text: &str) -> Result<()> {
@@ -125,8 +136,8 @@ pub(crate) struct Conflict<'a> {
 impl Conflict<'_> {
     pub(crate) fn into_error(self) -> Error {
         let text = format!(
-            "{} exists with other settings: `{}` is {} on the broker, but {} in the topology; declare it as it is, or \
-             use another name",
+            "{} already exists with different settings: `{}` is {} on the broker, but {} in the topology; \
+             change the topology to match, or use another name",
             self.object,
             self.setting,
             describe(self.existing.as_ref()),

@@ -65,7 +65,10 @@ impl TryFrom<QueueEntry> for QueueSpec {
         if let Some(kind) = &entry.kind
             && arguments.insert(QUEUE_TYPE, kind).is_some_and(|other| other.as_str() != Some(kind))
         {
-            return Err(format!("`type` and `{QUEUE_TYPE}` of queue {:?} differ; remove one", entry.name));
+            return Err(format!(
+                "`type` and `{QUEUE_TYPE}` have different values for queue {:?}; remove one of them",
+                entry.name
+            ));
         }
         Ok(Self {
             durable: entry.durable.unwrap_or(!entry.exclusive),

@@ -147,7 +147,10 @@ async fn existing_queues_users_and_policies_stay_as_they_are() {
     let warnings = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{warnings}");
     for part in ["the user", "orders", "plain"] {
-        assert!(warnings.lines().any(|line| line.contains(part) && line.contains("stays")), "{warnings}");
+        assert!(
+            warnings.lines().any(|line| line.contains(part) && line.contains("left unchanged")),
+            "{warnings}"
+        );
     }
     let unchanged =
         admin(node).plan(&first.dead_letter_max_messages(5_000_000).queue("orders")).await.unwrap();
