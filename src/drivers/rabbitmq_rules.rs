@@ -58,6 +58,6 @@ pub(crate) fn to_publish(headers: &Headers) -> impl Iterator<Item = (&str, &Head
 
 /// Returns the error for a queue that is silent, although its connection works.
 pub(crate) fn unanswered(operation: &'static str, queue: &str) -> Error {
-    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
+    let text = format!("queue \"{queue}\" is not responding; check that a majority of its nodes are running");
     Error::new(ErrorKind::Timeout, operation).with_message(text)
 }

@@ -183,9 +183,11 @@ impl BuiltinBackend for RabbitBackend {
         let Some(declaration) = profile.declaration else {
             let text = match profile.is_other_product {
                 true => {
-                    "this broker does not show its arguments over AMQP; look them up in its management UI"
+                    "this broker does not expose queue arguments over AMQP; look them up in its management UI"
                 }
-                false => "the broker does not show its arguments; allow the user to configure it",
+                false => {
+                    "cannot read the queue's arguments; grant the user the configure permission on the queue"
+                }
             };
             return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
         };
@@ -278,7 +280,9 @@ impl BuiltinBackend for RabbitBackend {
     async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         check("claim", queue)?;
         if self.exclusive_queue(queue).is_some() {
-            let text = format!("a topology has declared queue {queue:?}; open it with `source`");
+            let text = format!(
+                "queue {queue:?} was declared by a topology; open it with `source` instead of `claim`"
+            );
             return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
         }
         let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
@@ -299,7 +303,8 @@ fn check(operation: &'static str, name: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "the name has {} bytes; use 1 to {LONGEST_NAME}, or {LONGEST_UNICODE} if it is not ASCII",
+        "the name is {} bytes long; use 1 to {LONGEST_NAME} bytes, or at most {LONGEST_UNICODE} if it \
+         contains non-ASCII characters",
         name.len()
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
@@ -312,7 +317,7 @@ fn check_source(operation: &'static str, queue: &str, options: &SourceOptions) -
 
 fn check_binding(operation: &'static str, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
     if pattern.len() > 255 || pattern.contains('\0') {
-        let text = "the pattern cannot be sent; use at most 255 bytes, without NUL";
+        let text = "the binding pattern must be at most 255 bytes long, without NUL characters";
         return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
     }
     check(operation, queue).and(check(operation, exchange))

@@ -96,14 +96,14 @@ pub(super) async fn scan(
         match reader.wait_for_requeues(total, limit, are_back).await {
             Some(found) if are_delayed(&found) => tracing::warn!(
                 target: LOG, queue,
-                "the browsed messages are not ready again; if the queue has the setting `delayed-retry-type`, browsing has \
-                 delayed them"
+                "the browsed messages were requeued, but are not ready for delivery yet; if the queue has a \
+                 `delayed-retry-type` policy, they will be ready after its delay"
             ),
             Some(_) => {}
             None => tracing::warn!(
                 target: LOG, queue,
-                "the browsed messages may still be on their way back, so a redrive or a purge can miss them; check the \
-                 count of the queue afterwards"
+                "the broker may still be requeuing the browsed messages, so a redrive or purge could miss \
+                 them; check the queue's message count afterwards"
             ),
         }
     }
@@ -182,7 +182,11 @@ impl Reader<'_> {
         for part in deliveries.chunks(COPIES) {
             if let Err(error) = join_all(part.iter().map(replace)).await.into_iter().collect::<Result<()>>() {
                 let (queue, error) = (self.queue, Chain(&error));
-                return tracing::warn!(target: LOG, queue, error = %Escaped(&error), "a copy failed, so browsing counts towards the delivery limit");
+                return tracing::warn!(
+                    target: LOG, queue, error = %Escaped(&error),
+                    "failed to replace browsed messages with copies, so browsing counts toward their \
+                     delivery limit"
+                );
             }
         }
     }
@@ -202,8 +206,9 @@ async fn check_copying(client: &Client) -> Result<()> {
     match client.publish("", &Message::new("")).await {
         Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
         Err(error) if lacks_permission(&error) => {
-            let text = "before RabbitMQ 4.3, browsing counts towards the delivery limit, and can delete messages; \
-                        allow the user to write to `amq.default`, so that copies can replace them";
+            let text = "before RabbitMQ 4.3, browsing counts toward the delivery limit and could drop \
+                messages; grant the user the write permission on `amq.default`, so that windlass can \
+                republish them instead";
             Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
         }
         published => published,
@@ -215,6 +220,6 @@ fn explain(error: Error) -> Error {
         return error;
     }
     let text =
-        "a quorum queue with a single active consumer shows its messages only to that consumer; use `stats`";
+        "a quorum queue with a single active consumer cannot be browsed; use `stats` to count its messages";
     Error::new(ErrorKind::Unsupported, "browse").with_message(text)
 }

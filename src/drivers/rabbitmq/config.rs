@@ -208,7 +208,9 @@ impl Config {
             _ => {
                 let mut shared = Settings { tls: self.tls.take(), ..Settings::default() };
                 if !name.starts_with("TLS") || !shared.set(&name.to_lowercase(), value)? {
-                    return Err(invalid("unknown variable; see `Config::from_env` for the names"));
+                    return Err(invalid(
+                        "unknown environment variable; see `Config::from_env` for the supported names",
+                    ));
                 }
                 self.tls = shared.tls;
             }
@@ -218,14 +220,16 @@ impl Config {
 
     pub(super) fn check(&self) -> Result<()> {
         if self.hosts.is_empty() {
-            return Err(invalid("`hosts` is empty; name at least one host"));
+            return Err(invalid("`hosts` is empty; list at least one host"));
         }
         self.hosts()?;
         for (field, text) in
             [("user", &self.user), ("virtual_host", &self.virtual_host), ("name", &self.name)]
         {
             if !(1..=255).contains(&text.len()) || text.contains('\0') {
-                return Err(invalid(format!("`{field}` must have 1 to 255 bytes and no NUL")));
+                return Err(invalid(format!(
+                    "`{field}` must be 1 to 255 bytes long, without NUL characters"
+                )));
             }
         }
         if self.connect_timeout_ms == 0 || self.publish_timeout_ms == 0 {
@@ -241,7 +245,7 @@ impl Config {
 
     fn addresses(&self, default_port: u16) -> Result<Vec<Address>> {
         let address = |host: &String| match &**host {
-            "" => Err(invalid("a host is empty; write `name` or `name:port`")),
+            "" => Err(invalid("a host name is empty; use `host` or `host:port`")),
             host => Ok(Host::parse(host)?.address(default_port)),
         };
         self.hosts.iter().map(address).collect()
@@ -343,7 +347,7 @@ mod tests {
         let config = read(&[("MQ_USER", "b"), ("MQ_URI", "amqp://a:c@host"), ("OTHER", "x")]).unwrap();
         assert_eq!((config.user.as_str(), config.password.as_str()), ("b", "c"));
         let error = read(&[("MQ_USR", "b")]).unwrap_err().to_string();
-        assert!(error.contains("MQ_USR") && error.contains("unknown variable"), "{error}");
+        assert!(error.contains("MQ_USR") && error.contains("unknown environment variable"), "{error}");
         assert!(read(&[("MQ_URI", "host")]).unwrap_err().to_string().contains("MQ_URI"));
         assert_eq!(read(&[("MQ_PORT", "7"), ("MQ_HOST", "a,b:8")]).unwrap().hosts, ["a:7", "b:8"]);
         let old = read(&[("MQ_VHOST", "shop"), ("MQ_CONNECTION_NAME", "billing")]).unwrap();

@@ -112,7 +112,7 @@ impl Client {
 
     /// Creates a wait queue or a dead-letter queue if it is missing.
     pub(super) async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
-        short("the name of the queue", queue)?;
+        short("the queue name", queue)?;
         self.forget_wait_queue(queue);
         let spec = match wait {
             Some(wait) => {

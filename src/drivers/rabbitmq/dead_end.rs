@@ -47,8 +47,9 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "retries and redrives have the routing key {queue:?}, so the broker may drop them at exchange \
-             {exchange:?} when they expire, overflow or are rejected; `declare` a binding with that key there"
+            "dead-letter exchange {exchange:?} may drop retried or redriven messages that expire, overflow \
+             or are rejected, because their routing key is {queue:?}; `declare` a binding for that key on \
+             the exchange"
         )
     }
 }

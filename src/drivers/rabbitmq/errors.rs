@@ -92,6 +92,7 @@ fn without_user(refusal: &str) -> Option<String> {
 
 /// Returns the error for a message that was not sent, because the broker has blocked its connection.
 pub(super) fn alarm(operation: &'static str) -> Error {
-    let text = "the broker has an alarm, because it is short of memory or disk space";
+    let text = "the broker is blocking publishers because of a memory or disk alarm; free up memory or disk \
+        space on the broker";
     Error::new(ErrorKind::Refused, operation).with_message(text)
 }

@@ -66,7 +66,7 @@ impl FailingMarker {
 }
 
 async fn request(client: &Client, queue: &str) -> Result<()> {
-    let name = short("the name of the queue", &format!("{queue}{FAILING_MARKER}"))?;
+    let name = short("the queue name", &format!("{queue}{FAILING_MARKER}"))?;
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let arguments =
         table([("x-queue-type", text("classic")), ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS))]);

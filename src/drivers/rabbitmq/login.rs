@@ -82,11 +82,11 @@ fn explain_handshake(config: &Config, peer: &Peer, error: &lapin::Error) -> Erro
     let has_greeted = peer.mechanisms().is_some();
     let fix = match error.kind() {
         lapin::ErrorKind::ParsingError(_) if !has_greeted && config.tls.is_none() => {
-            "the server does not reply in AMQP 0-9-1; use `amqps://` if this port needs TLS".into()
+            "the server did not respond with AMQP 0-9-1; if this is a TLS port, use `amqps://`".into()
         }
         lapin::ErrorKind::IOError(_) if has_greeted && config.password.len() > LONG_PASSWORD => format!(
-            "the password has {} bytes, and the broker hangs up if a login exceeds its `initial_frame_max`; raise that \
-             setting, or use a token with fewer claims",
+            "the password is {} bytes long, and the broker closes the connection if a login exceeds its \
+             `initial_frame_max`; raise that setting, or use a token with fewer claims",
             config.password.len()
         ),
         _ => return classify("connect", error),
@@ -98,12 +98,13 @@ fn explain_handshake(config: &Config, peer: &Peer, error: &lapin::Error) -> Erro
 fn refuse_mechanism(config: &Config, offered: &str) -> Option<Error> {
     let (mechanism, fix) = match config.certificate_login {
         true => {
-            ("EXTERNAL", " and enable the plugin `rabbitmq_auth_mechanism_ssl`, or log in with a password")
+            ("EXTERNAL", " and enable the `rabbitmq_auth_mechanism_ssl` plugin, or log in with a password")
         }
         false => ("PLAIN", ", or log in with a certificate and `auth_mechanism=external`"),
     };
     let text = format!(
-        "the broker does not offer the mechanism {mechanism}, only {offered:?}; add it to `auth_mechanisms`{fix}"
+        "the broker does not offer the {mechanism} authentication mechanism, only {offered:?}; add it to the \
+         broker's `auth_mechanisms`{fix}"
     );
     let is_offered = offered.split_whitespace().any(|other| other == mechanism);
     (!is_offered).then(|| Error::new(ErrorKind::Unauthorized, "connect").with_message(text))

@@ -43,7 +43,7 @@ impl Marker {
     }
 
     pub(super) async fn take(client: &Client, queue: &str) -> Result<Self> {
-        let name = short("the name of the queue", &Self::name(queue))?;
+        let name = short("the queue name", &Self::name(queue))?;
         limited(async {
             let was_abandoned = is_abandoned(client, name.as_str()).await?;
             let (channel, consumer) = match consume(client, &name).await {

@@ -72,7 +72,7 @@ pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
 pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicProperties> {
     let mut table = FieldTable::default();
     for (name, value) in to_publish(message.headers()) {
-        table.insert(short("the name of a header", name)?, write(name, value)?);
+        table.insert(short("a header name", name)?, write(name, value)?);
     }
     for (name, value) in withheld_headers(message) {
         table.insert(name.into(), text(value));
@@ -85,8 +85,9 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
     for (name, count) in count_headers(message) {
         table.insert(name.into(), AMQPValue::LongUInt(count));
     }
-    let mut properties =
-        BasicProperties::default().with_delivery_mode(2).with_message_id(short("the id", message.id())?);
+    let mut properties = BasicProperties::default()
+        .with_delivery_mode(2)
+        .with_message_id(short("the message id", message.id())?);
     if !table.inner().is_empty() {
         properties = properties.with_headers(table);
     }
@@ -96,7 +97,7 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
         ("the content type", message.content_type(), BasicProperties::with_content_type as fn(_, _) -> _),
         ("the content encoding", message.content_encoding(), BasicProperties::with_content_encoding),
         ("the correlation id", message.correlation_property(), BasicProperties::with_correlation_id),
-        ("the type", text(|other| &other.kind).or(message.kind()), BasicProperties::with_type),
+        ("the `type` property", text(|other| &other.kind).or(message.kind()), BasicProperties::with_type),
         ("the app id", text(|other| &other.app_id), BasicProperties::with_app_id),
         ("`reply_to`", text(|other| &other.reply_to), BasicProperties::with_reply_to),
     ] {
@@ -133,7 +134,7 @@ pub(super) fn invalid(text: String) -> Error {
 
 pub(super) fn short(field: &str, text: &str) -> Result<ShortString> {
     ShortString::try_new(text)
-        .map_err(|_| invalid(format!("{field} has {} bytes; use at most 255", text.len())))
+        .map_err(|_| invalid(format!("{field} is {} bytes long; use at most 255", text.len())))
 }
 
 pub(super) fn text(text: &str) -> AMQPValue {
@@ -214,7 +215,7 @@ fn write(name: &str, value: &HeaderValue) -> Result<AMQPValue> {
 pub(super) fn write_table(headers: &Headers) -> Result<FieldTable> {
     let mut table = FieldTable::default();
     for (name, value) in headers.iter() {
-        table.insert(short("the name of a header", name)?, write(name, value)?);
+        table.insert(short("a header name", name)?, write(name, value)?);
     }
     Ok(table)
 }

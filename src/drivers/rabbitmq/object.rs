@@ -93,35 +93,42 @@ impl Object {
             return self.conflict(setting, current);
         }
         let (kind, problem) = match error.kind() {
-            ErrorKind::NotFound => {
-                (ErrorKind::NotFound, "lacks one of its ends; add that to the topology, or start its owner")
-            }
+            ErrorKind::NotFound => (
+                ErrorKind::NotFound,
+                "refers to an exchange or queue that does not exist; add it to the topology, or start the \
+                 application that declares it",
+            ),
             ErrorKind::AlreadyClaimed => (
                 ErrorKind::AlreadyClaimed,
-                "needs a queue name that is taken; an exclusive queue cannot be shared, so use `QueueSpec::temporary`",
+                "conflicts with a queue that is already in use; exclusive queues cannot be shared, so use \
+                 `QueueSpec::temporary` for a unique name",
             ),
             _ if is_conflict(&error) => (
                 ErrorKind::Refused,
-                "exists with other settings; declare it with the same ones, or delete it first",
+                "already exists with different settings; declare it with the same settings, or delete it \
+                 first",
             ),
             _ if text.contains("reserved prefix") => {
                 (ErrorKind::Refused, "has a reserved name; choose another one")
             }
             _ if lacks_permission(&error) => (
                 ErrorKind::Refused,
-                "needs a permission that the user lacks; grant it, or leave the declaration to another user",
+                "requires a permission that the user lacks; grant the permission, or have another user make \
+                 the declaration",
             ),
             _ if text.contains("unknown exchange type") || text.contains("invalid exchange type") => (
                 ErrorKind::Refused,
-                "has a type that the broker does not know; correct it, or enable its plugin",
+                "has an unknown exchange type; correct the type, or enable its plugin on the broker",
             ),
             _ if text.contains("transient_nonexcl_queues") => (
                 ErrorKind::Refused,
-                "is neither durable nor exclusive, which this broker forbids; make it one of the two",
+                "is neither durable nor exclusive, which this broker does not allow; make it durable or \
+                 exclusive",
             ),
-            _ if text.contains("invalid arg") || text.contains("invalid property") => {
-                (ErrorKind::Refused, "has a setting that the broker refuses; correct or remove it")
-            }
+            _ if text.contains("invalid arg") || text.contains("invalid property") => (
+                ErrorKind::Refused,
+                "has an argument or property that the broker rejects; correct or remove it",
+            ),
             kind => return self.error(kind, "could not be declared", &error),
         };
         self.error(kind, problem, &error).with_transient(kind == ErrorKind::NotFound)
@@ -137,8 +144,9 @@ impl Object {
             Current::Absent => None,
             Current::Value(value) => Some(value),
             Current::CutOff => {
-                let text =
-                    format!("{self} exists with another `{setting}`; the broker's log has both values");
+                let text = format!(
+                    "{self} already exists with a different `{setting}`; see the broker's log for both values"
+                );
                 return Error::new(ErrorKind::Refused, DECLARE).with_message(text).with_transient(false);
             }
         };

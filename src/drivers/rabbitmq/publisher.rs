@@ -71,10 +71,10 @@ impl<'a> Target<'a> {
     fn lane(self) -> Result<Lane> {
         Ok(match self {
             Self::Queue(queue) if queue.starts_with(DIRECT_REPLY) => Lane::Replies,
-            Self::Queue(queue) => Lane::Queue(short("the name of the queue", queue)?),
-            Self::Exchange { exchange, .. } => Lane::Exchange(short("the name of the exchange", exchange)?),
-            Self::Listeners { exchange, .. } => Lane::Topic(short("the name of the exchange", exchange)?),
-            Self::Topic(topic) => Lane::Topic(short("the name of the topic", topic)?),
+            Self::Queue(queue) => Lane::Queue(short("the queue name", queue)?),
+            Self::Exchange { exchange, .. } => Lane::Exchange(short("the exchange name", exchange)?),
+            Self::Listeners { exchange, .. } => Lane::Topic(short("the exchange name", exchange)?),
+            Self::Topic(topic) => Lane::Topic(short("the topic name", topic)?),
         })
     }
 }
@@ -118,8 +118,13 @@ impl Publisher {
             Target::Queue(name) | Target::Topic(name) => error.with_context("queue", name),
             Target::Exchange { .. } | Target::Listeners { .. } => error.with_context("exchange", exchange),
         };
-        check_size("publish", size, MAX_BODY, "send less, because no setting of RabbitMQ allows more")
-            .map_err(name_target)?;
+        check_size(
+            "publish",
+            size,
+            MAX_BODY,
+            "send a smaller message, because RabbitMQ cannot be configured to allow more",
+        )
+        .map_err(name_target)?;
         let (route, properties) =
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
@@ -169,7 +174,8 @@ impl Publisher {
             let host = &outlet.channel.host;
             tracing::warn!(
                 target: LOG, host = %Escaped(host),
-                "a node confirms no messages, so publishing moves to the next one; it may be cut off from its cluster"
+                "a broker node is not confirming published messages, and may be cut off from its cluster; \
+                 publishing to the next node instead"
             );
             self.leave(host, |other| other == lane);
         }
@@ -223,7 +229,10 @@ impl Publisher {
         while let Some(open) = self.connection_of(lane).current() {
             let limit = open.connection.configuration().frame_max();
             if headers > u64::from(limit) {
-                return Err(invalid(format!("the headers need {headers} bytes; the broker accepts {limit}")));
+                return Err(invalid(format!(
+                    "the headers take up {headers} bytes, which exceeds the broker's `frame_max` of {limit}; \
+                     send smaller headers, or raise that setting"
+                )));
             }
             // A blocked connection would send the message later, after the time limit.
             if !open.connection.status().blocked() {

@@ -286,7 +286,7 @@ impl Recovery {
         if let (Some(queue), Ok(())) = (lost, &result) {
             tracing::warn!(
                 target: LOG, queue,
-                "the queue was missing after a lost connection, and has been created again without its messages"
+                "the queue was missing after a lost connection; recreated it, but its messages are lost"
             );
         }
         Ok(result)

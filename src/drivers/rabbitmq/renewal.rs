@@ -69,7 +69,7 @@ impl Renewer {
                 Ok(Some(expires_at)) => {
                     self.expires_at = expires_at;
                     if std::mem::take(&mut has_warned) {
-                        tracing::info!(target: LOG, purpose, "renewed the token");
+                        tracing::info!(target: LOG, purpose, "renewed the OAuth 2 token");
                     }
                 }
                 Err(error) if has_warned => {
@@ -78,7 +78,8 @@ impl Renewer {
                 Err(error) => {
                     has_warned = true;
                     tracing::warn!(
-                        target: LOG, purpose, error = %Escaped(Chain(&error)), "cannot renew the token; trying again"
+                        target: LOG, purpose, error = %Escaped(Chain(&error)),
+                        "failed to renew the OAuth 2 token; retrying"
                     );
                 }
             }
@@ -90,11 +91,11 @@ impl Renewer {
     async fn renew(&self) -> Result<Option<SystemTime>> {
         let config = settings(&self.config).await?;
         let expires_at = jwt::expiry(&config.password)
-            .ok_or_else(|| unusable("the new password is no JWT with the claim `exp`"))?;
+            .ok_or_else(|| unusable("the new password is not a JWT with an `exp` claim"))?;
         if expires_at <= self.expires_at {
             return match SystemClock.wall() + SHORTEST_PAUSE < self.expires_at {
                 true => Ok(None),
-                false => Err(unusable("the token expires, and there is no newer one")),
+                false => Err(unusable("the token has expired or is about to, and no newer one is available")),
             };
         }
         self.check_token(&config).await.map_err(|error| config.clarity.conceal(error))?;

@@ -51,7 +51,7 @@ impl Returns {
         sending: BoxFuture<'static, Outcome>,
     ) -> Outcome {
         let (reply, outcome) = oneshot::channel();
-        let stopped = || io::Error::other("the task that publishes was stopped");
+        let stopped = || io::Error::other("the publishing task was stopped");
         self.publishes.send(Publish { key, id, sending, reply }).await.map_err(|_| stopped())?;
         outcome.await.map_err(|_| stopped())?
     }

@@ -311,8 +311,8 @@ impl Subscription {
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
                         self.is_cancelled = true;
-                        let text = "the broker ended the consumer, because a message was not settled within \
-                                    `consumer_timeout`, or because the queue was deleted or is unavailable";
+                        let text = "the broker cancelled the consumer, because a message was not settled \
+                            within `consumer_timeout`, or because the queue was deleted or is unavailable";
                         break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
                     }
                 }
@@ -378,8 +378,8 @@ impl Subscription {
     fn warn_about_hidden_limit(&self) {
         self.limit_warning.call_once(|| tracing::warn!(
             target: LOG, queue = self.queue,
-            "the queue has a delivery limit that the source cannot see, and the broker drops or dead-letters a message \
-             that exceeds it, as after a few crashes; keep the limit above 5, and declare the queue in a topology"
+            "the queue has a delivery limit that the source cannot read, so a few crashes could make the \
+             broker drop or dead-letter messages; keep the limit above 5, and declare the queue in a topology"
         ));
     }
 
@@ -510,7 +510,11 @@ impl Drop for Subscription {
         let messages = self.acks.unsettled.len();
         if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
             let error = Chain(&error);
-            tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");
+            tracing::warn!(
+                target: LOG, messages, error = %Escaped(error),
+                "the channel was closed or the consumer was cancelled, so the broker will redeliver the \
+                 unsettled messages"
+            );
         }
         self.resume_acks();
         // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the

@@ -53,7 +53,10 @@ impl Topic {
         }
         let mut session = client.session(OPERATION);
         if self.is_foreign.load(Ordering::Relaxed) && session.lacks_exchange(Via::Consuming, name).await? {
-            let text = format!("exchange {name:?} no longer exists; start its owner, or `declare` it");
+            let text = format!(
+                "exchange {name:?} no longer exists; `declare` it, or restart the application that declares \
+                 it"
+            );
             return Err(Error::new(ErrorKind::NotFound, OPERATION).with_message(text));
         }
         let fanout = ExchangeSpec::fanout(name);

@@ -62,7 +62,8 @@ pub(crate) async fn count_reliably(
             return Ok(count);
         }
     }
-    let text = "the queue is too slow to count its messages; check the load of its node, and try again";
+    let text = "the queue responded too slowly for a reliable message count; check the load on its node, and \
+        try again";
     Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
 }
 

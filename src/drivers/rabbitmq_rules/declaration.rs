@@ -112,8 +112,8 @@ impl Declaration {
     /// Warns about the settings that delete or delay healthy messages.
     pub(crate) fn warn(&self, address: QueueAddress<'_>, findings: &mut Findings) {
         if !self.durable && !self.needs_consumer() {
-            let text = "the queue is not durable, so a restart of the broker deletes it with its messages; replace it \
-                        with one from `create_queue`";
+            let text = "the queue is not durable, so a broker restart will delete it and its messages; \
+                replace it with a queue created by `create_queue`";
             findings.warn("durable", text);
         }
         if let Some(text) = self.default_limit_warning(address) {
@@ -122,31 +122,35 @@ impl Declaration {
         if self.dead_letter_target(address.queue).is_none() {
             for argument in self.limiting_arguments() {
                 let text = format!(
-                    "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
-                     requeued; to keep them, set a dead-letter exchange, unless a policy has one"
+                    "the queue has `{argument}`, so the broker can drop its messages, including retried and \
+                     requeued ones; to keep them, set a dead-letter exchange, unless a policy already sets \
+                     one"
                 );
                 findings.warn(argument, text);
             }
         }
         if self.delays_requeues() {
-            let text = "the queue delays each requeued message because of `x-delayed-retry-type`, so the source prefetches \
-                        only one for each worker, and a stop can delay those; to avoid both, use the type `failed`";
+            let text = "the queue's `x-delayed-retry-type` delays every requeued message, so the source \
+                prefetches only one message per worker, and a shutdown can delay those; set it to `failed` \
+                to avoid this";
             findings.warn("x-delayed-retry-type", text);
         }
     }
 }
 
 pub(crate) fn stream_refused(operation: &'static str, queue: &str) -> Error {
-    let text =
-        format!("queue \"{queue}\" is a stream, which cannot retry or dead-letter; use a quorum queue");
+    let text = format!(
+        "queue \"{queue}\" is a stream, and streams do not support retries or dead-lettering; use a quorum \
+         queue"
+    );
     Error::new(ErrorKind::Unsupported, operation).with_message(text)
 }
 
 /// Returns the error for a queue that [delays requeues](Declaration::delays_requeues).
 pub(crate) fn browsing_refused(queue: &str) -> Error {
     let text = format!(
-        "queue \"{queue}\" would delay each message that was browsed; use `stats`, or set its \
-         `x-delayed-retry-type` to `failed`"
+        "queue \"{queue}\" cannot be browsed, because it would delay every browsed message; use `stats`, or \
+         set its `x-delayed-retry-type` to `failed`"
     );
     Error::new(ErrorKind::Unsupported, "browse").with_message(text)
 }

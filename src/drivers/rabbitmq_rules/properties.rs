@@ -56,10 +56,10 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
 
 /// Returns the caveats of both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const ROUTE: &str = "a copy goes to this queue alone, and is persistent; it has no `CC`, and has its exchange, \
-        routing key, `user_id` and `cluster_id` in headers that start with `windlass-`";
-    const EXPIRATION: &str = "a copy has its `expiration` in the header `windlass-expiration`, so that it cannot \
-        expire; a `message-ttl` in a policy, which AMQP does not show, still applies";
+    const ROUTE: &str = "messages are republished as persistent, to this queue only, and without `CC`; their \
+        original exchange, routing key, `user_id` and `cluster_id` are kept in `windlass-*` headers";
+    const EXPIRATION: &str = "republished messages do not expire, because their `expiration` is moved to the \
+        `windlass-expiration` header; a `message-ttl` policy still applies, and is not visible over AMQP";
     match command {
         Copying::Move => vec![ROUTE],
         Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],

@@ -60,7 +60,8 @@ impl Parameters {
         };
         if url.take("password").is_some() {
             return Err(invalid(
-                "encrypted keys are not supported; decrypt `keyfile`, and remove `password`",
+                "encrypted private keys are not supported; decrypt `keyfile`, and remove the `password` \
+                 parameter",
             ));
         }
         url.parameters.retain(|(name, _)| !IGNORED.contains(&name.as_str()));

@@ -149,8 +149,12 @@ async fn a_source_names_the_binding_that_keeps_a_retry_which_the_old_version_rej
     let broker = windlass::open(&format!("{uri}?publish_timeout_ms=60000")).await.unwrap();
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
-    let warnings =
-        || logs.count(r#"routing key "billing", so the broker may drop them at exchange "failed""#);
+    let warnings = || {
+        logs.count(
+            "exchange \"failed\" may drop retried or redriven messages that expire, overflow or are \
+             rejected, because their routing key is \"billing\"",
+        )
+    };
     let topology = Topology::new()
         .exchange(ExchangeSpec::direct("shop"))
         .exchange(ExchangeSpec::direct("failed"))
@@ -189,6 +193,6 @@ async fn a_retry_that_changes_its_key_warns_once_if_it_can_expire_into_an_unknow
         queue.publish_to(exchange, key, BasicProperties::default()).await;
         let retry = Nack::retry_after(Duration::from_secs(600), "test");
         source.nack(receive(&source).await.receipt, retry).await.unwrap();
-        assert_eq!(logs.count(r#"may drop them at exchange "failed""#), warnings, "{}", logs.text());
+        assert_eq!(logs.count(r#"exchange "failed" may drop"#), warnings, "{}", logs.text());
     }
 }

@@ -71,7 +71,7 @@ async fn an_ordered_source_warns_if_and_only_if_the_queue_requeues_at_its_end() 
         limit.into_iter().for_each(|limit| arguments["x-delivery-limit"] = limit.into());
         let queue = Foreign::on(node, &format!("requeues-{}", limit.unwrap_or(0)), arguments).await;
         queue.fill(0..100, 10).await;
-        let (broker, before) = (queue.connect(ALL).await, logs.count("lose their order"));
+        let (broker, before) = (queue.connect(ALL).await, logs.count("redelivered out of order"));
         let source = broker.source(&queue.name).await.unwrap();
         source.set_prefetch(Prefetch::default().with_messages(1).with_ordered(true));
         ack_in_order(&source, 0..10).await;
@@ -80,7 +80,7 @@ async fn an_ordered_source_warns_if_and_only_if_the_queue_requeues_at_its_end() 
         queue.until_counts(90, 0).await;
         let is_first = receive(&source).await.message.id() == "10";
         assert_eq!(
-            logs.count("lose their order") - before,
+            logs.count("redelivered out of order") - before,
             usize::from(!is_first),
             "{limit:?}: {}",
             logs.text()
@@ -104,7 +104,7 @@ async fn a_source_that_has_its_own_requeue_back_stops_without_a_warning() {
     source.release().await.unwrap();
     source.ack(again.receipt).await.unwrap();
     ack_in_order(&source, 1..10).await;
-    assert_eq!(logs.count("lose their order"), 0, "{}", logs.text());
+    assert_eq!(logs.count("redelivered out of order"), 0, "{}", logs.text());
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn a_single_active_consumer_warns_at_the_first_stop_that_can_change_the_or
         let _held = receive(&source).await;
         source.close().await.unwrap();
         queue.until_counts(1, 0).await;
-        assert_eq!(logs.count("can overtake"), usize::from(stops == 6), "{}", logs.text());
+        assert_eq!(logs.count("the next active consumer"), usize::from(stops == 6), "{}", logs.text());
     }
     assert_eq!(logs.count("`consumer_timeout`"), 0, "{}", logs.text());
 }

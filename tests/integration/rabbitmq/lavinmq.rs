@@ -198,7 +198,7 @@ async fn starts_and_stops_warn_about_a_hidden_delivery_limit_and_do_not_use_it_u
     }
     handled.sort();
     assert_eq!(handled, ["0", "1", "2", "3", "4", "5"]);
-    assert!(logs.count("a delivery limit that the source cannot see") > 0, "{}", logs.text());
+    assert!(logs.count("a delivery limit that the source cannot read") > 0, "{}", logs.text());
 }
 
 /// The source must hold a message whose copy is refused.
@@ -281,7 +281,10 @@ async fn errors_name_a_conflict_and_hide_the_user() {
     let broker = windlass::open(&gateway.url).await.unwrap();
     let limited = QueueSpec::classic("existing").argument("x-max-length", 5);
     let error = broker.declare(&Topology::new().queue(limited)).await.unwrap_err();
-    assert!(error.to_string().contains("exists with other settings") && !error.is_transient(), "{error:?}");
+    assert!(
+        error.to_string().contains("exists with different settings") && !error.is_transient(),
+        "{error:?}"
+    );
 
     node.uri_of("lavin-reader", ["", "", ".*"]).await;
     let reader = windlass::open(&gateway.url.replace("guest:guest", "lavin-reader:secret")).await.unwrap();

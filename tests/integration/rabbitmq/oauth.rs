@@ -154,7 +154,7 @@ async fn a_failed_renewal_is_repeated_and_leaves_the_connection_open() {
     let node = node_with_oauth().await;
     let failures: [(Issuer, &str); 3] = [
         (|| Err(Error::new(ErrorKind::Other, "ask the issuer")), "ask the issuer"),
-        (|| Ok(String::new()), "no JWT"),
+        (|| Ok(String::new()), "not a JWT"),
         (|| Ok(token("a-key-that-the-broker-does-not-know", now() + LONG_LIFETIME)), "login refused"),
     ];
     let cases = failures.map(async |(failure, cause)| {
@@ -176,8 +176,8 @@ async fn a_failed_renewal_is_repeated_and_leaves_the_connection_open() {
     });
     tokio::join!(futures::future::join_all(cases), outlast_a_cached_token(&node));
     let text = logs.text();
-    assert_eq!([logs.count("WARN"), logs.count("cannot renew the token; trying again")], [3, 3], "{text}");
-    assert_eq!(logs.count("renewed the token"), 3, "{text}");
+    assert_eq!([logs.count("WARN"), logs.count("failed to renew the OAuth 2 token")], [3, 3], "{text}");
+    assert_eq!(logs.count("renewed the OAuth 2 token"), 3, "{text}");
     assert!(!text.contains("eyJ"), "a token is in the log: {text}");
 }
 
@@ -191,8 +191,10 @@ async fn a_token_that_is_not_replaced_is_reported_when_it_expires() {
     let url = node.uri_of("with-token", [".*"; 3]).await;
     node.management().put_user("with-token", &password).await;
     let _broker = windlass::open(&url.replace("secret", &password)).await.unwrap();
-    until("the log names the fix", async || logs.count("there is no newer one; keep a current token") > 0)
-        .await;
+    until("the log names the fix", async || {
+        logs.count("no newer one is available; keep a current token") > 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -204,7 +206,7 @@ async fn a_token_that_exceeds_the_first_frame_is_named() {
     settings.password = Some("x".repeat(8_600));
     tokio::select! {
         connected = Connector::new(settings).connect() => panic!("{connected:?}"),
-        () = until("the log names the size", async || logs.count("the password has 8600 bytes") > 0) => {}
+        () = until("the log names the size", async || logs.count("the password is 8600 bytes") > 0) => {}
     }
     assert!(logs.count("`initial_frame_max`") > 0 && logs.count("xxx") == 0, "{}", logs.text());
 }

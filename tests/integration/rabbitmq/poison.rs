@@ -133,7 +133,7 @@ async fn deploys_count_no_crash_and_keep_the_order() {
         until_ready(&broker, "classic-deploys", 20).await;
     }
     assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
-    assert_eq!(logs.count("has taken back"), 0, "{}", logs.text());
+    assert_eq!(logs.count("will redeliver the unsettled messages"), 0, "{}", logs.text());
     assert!(broker.stats("classic-deploys.wait.redelivered").await.is_err());
 }
 

@@ -228,7 +228,7 @@ async fn a_topology_returns_beside_a_conflict_and_without_its_removed_parts() {
     site.until_bound("events", 1).await;
     assert!(site.lacks("deleted").await);
     assert_eq!(logs.count("`x-max-length` is 5 on the broker, but not set"), 1, "{}", logs.text());
-    assert_eq!(logs.count("created again without its messages"), 1, "{}", logs.text());
+    assert_eq!(logs.count("recreated it, but its messages are lost"), 1, "{}", logs.text());
 }
 
 #[tokio::test]
@@ -361,7 +361,7 @@ async fn a_source_reports_why_its_declared_queue_cannot_return() {
     site.lose(&["jobs"], &[]).await;
     node.uri_of("demoted", NO_CONFIGURE).await;
     site.reconnect().await;
-    until_not_ready(&source, "needs a permission that the user lacks").await;
+    until_not_ready(&source, "requires a permission that the user lacks").await;
     node.uri_of("demoted", ALL).await;
     until("the source is ready", async || source.health() == Health::Ready).await;
 }
@@ -427,7 +427,7 @@ async fn a_subscriber_waits_for_the_exchange_of_another_program() {
     let _consumer = handled.consume(Arc::clone(&source));
     site.lose(&[], &["events"]).await;
     site.reconnect().await;
-    until_not_ready(&source, "start its owner").await;
+    until_not_ready(&source, "restart the application that declares it").await;
     site.other.declare(&theirs).await.unwrap();
     site.assert_delivers(&handled).await;
 }

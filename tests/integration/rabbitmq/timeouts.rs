@@ -102,7 +102,7 @@ async fn messages_that_wait_for_their_key_time_out_only_once() {
     let consumer = consumer.max_concurrent(32).ordered_by(|_| Some("key")).start().unwrap();
     until("three timeouts could have passed", async || consumer.stats().acked >= 60).await;
     let timeouts = usize::from(!has_own_timeout(&node, "quorum"));
-    assert_eq!(logs.count("has taken back unsettled messages"), timeouts, "{}", logs.text());
+    assert_eq!(logs.count("will redeliver the unsettled messages"), timeouts, "{}", logs.text());
     consumer.stop().await;
 }
 

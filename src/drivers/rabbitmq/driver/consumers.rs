@@ -237,8 +237,9 @@ impl RabbitDriver {
             if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
-                    "a waiting consumer can overtake the prefetched messages, because returning them in order would count \
-                     as another failed delivery; lower `max_prefetch`, so that they finish between two restarts"
+                    "the next active consumer may receive the prefetched messages out of order, because \
+                     requeuing them in order would count as another failed delivery; lower `max_prefetch`, \
+                     so that they finish between restarts"
                 );
             }
             self.requeue_pushed(0).await?;

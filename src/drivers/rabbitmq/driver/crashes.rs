@@ -124,7 +124,8 @@ impl RabbitDriver {
         match &replaced {
             Ok(()) => tracing::info!(
                 target: LOG, queue = self.queue, id, crashes,
-                "a message may have been in flight during a crash, so a copy with that count joins the end of the queue"
+                "a redelivered message may have been in flight during a crash; republished it at the back of \
+                 the queue with its crash count"
             ),
             // The consumer warns about the message.
             Err(error) => tracing::debug!(
@@ -152,8 +153,9 @@ impl RabbitDriver {
                 state.suspects_left = Some(SUSPECTS_WITHOUT_MARKER);
                 tracing::warn!(
                     target: LOG, queue = self.queue, marker = Marker::name(&self.queue), error = %Escaped(Chain(&error)),
-                    "a restart looks like a crash, so up to {SUSPECTS_WITHOUT_MARKER} redelivered messages run alone or move \
-                     to the end of the queue; allow the user to configure and read the marker queue"
+                    "cannot tell a restart from a crash, so up to {SUSPECTS_WITHOUT_MARKER} redelivered \
+                     messages will run alone or move to the back of the queue; grant the user the configure \
+                     and read permissions on `*.wait.redelivered`"
                 );
             }
         }

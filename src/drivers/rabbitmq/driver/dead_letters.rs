@@ -84,8 +84,8 @@ impl DeadLetterPlan {
 }
 
 pub(in crate::drivers::rabbitmq) fn unknown_destination(operation: &'static str) -> Error {
-    let text = "the broker does not show where dead letters go, and deletes them without a dead-letter exchange; \
-                set `dead_letter_queue` to the queue that receives them";
+    let text = "cannot find the queue's dead-letter exchange, and without one the broker drops dead letters; \
+        if a policy sets the exchange, set `dead_letter_queue` to the queue that is bound to it";
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
 
@@ -102,8 +102,9 @@ impl RabbitDriver {
                 native.loop_warning.call_once(|| {
                     tracing::warn!(
                         target: LOG, queue = self.queue, id = message.id(),
-                        "a dead letter has returned to its queue; if the dead-letter exchange is a retry loop, the message \
-                         circles for ever, so remove `native_dead_letters`, and put the delays in a `retry_policy`"
+                        "a dead letter was routed back to its original queue, and could loop forever; if the \
+                         dead-letter exchange is a retry loop, remove `native_dead_letters` and set the \
+                         delays with `retry_policy`"
                     );
                 });
             }
@@ -158,7 +159,8 @@ impl RabbitDriver {
             let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
             tracing::warn!(
                 target: LOG, queue = self.queue, id = copy.id(), header = largest,
-                "a dead letter loses a header, because its headers exceed a frame; raise `frame_max` of the broker"
+                "dropping a header from a dead letter, because its headers exceed the maximum frame size; \
+                 raise the broker's `frame_max`"
             );
             headers.remove(&largest);
             headers.insert("windlass-headers-dropped", true);
@@ -207,8 +209,8 @@ impl RabbitDriver {
             target: LOG,
             queue = self.queue,
             id = copy.id(),
-            "a rejected message was not seen in {queue:?}, and is lost unless a consumer took it; check the \
-             dead-letter exchange and its bindings"
+            "a rejected message did not appear in dead-letter queue {queue:?}, so it is lost unless a \
+             consumer of that queue received it; check the dead-letter exchange and its bindings"
         );
         Ok(before.has_consumers)
     }
@@ -231,8 +233,8 @@ impl RabbitDriver {
             tracing::warn!(
                 target: LOG,
                 queue = self.queue,
-                "the dead-letter exchange did not take a message, so copies go to {:?}; check the exchange, \
-                 its bindings, and the option `dead_letter_queue`",
+                "failed to publish to the dead-letter exchange, so dead letters go directly to queue {:?}; \
+                 check the exchange, its bindings and the `dead_letter_queue` option",
                 plan.queue
             );
         });

@@ -76,8 +76,8 @@ impl RabbitDriver {
         if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
-                "the queue has the settings of a keyed one, but deploys can reorder it while a key is blocked; call \
-                 `create_keyed_queue` on this `Broker` before you open the source"
+                "the queue looks like a keyed queue, but was not opened as one, so a deploy can reorder its \
+                 messages; call `create_keyed_queue` on this `Broker` before you open the source"
             ));
         }
     }
@@ -90,8 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "each stop counts towards the delivery limit of the queue, which this user cannot see; unless the queue is \
-                 from `create_keyed_queue` or `windlass create`, raise that limit, or the broker drops these messages"
+                "each shutdown counts toward the queue's delivery limit, which this user cannot read, so the \
+                 broker may drop messages; raise the limit, unless the queue was created by \
+                 `create_keyed_queue` or `windlass create`"
             );
         }
     }
@@ -115,7 +116,7 @@ impl RabbitDriver {
 
 fn not_keyed(obstacle: &str) -> String {
     format!(
-        "the queue is not keyed, so its keys can lose their order: it {obstacle}; replace it with one from \
-         `create_keyed_queue`"
+        "the queue is not a valid keyed queue: it {obstacle}; to keep each key in order, replace it with a \
+         queue created by `create_keyed_queue`"
     )
 }

@@ -48,7 +48,8 @@ impl RabbitDriver {
                 Err(error) if lacks_permission(&error) => findings.warn(
                     "permission",
                     format!(
-                        "the source will stop receiving; allow the user to read the queue: {}",
+                        "the user has lost the read permission on the queue, so the source will stop \
+                         receiving when it next subscribes; grant the permission again: {}",
                         Chain(&error)
                     ),
                 ),
@@ -104,12 +105,13 @@ impl RabbitDriver {
             None => {}
             Some(Fault::Forgotten) => self.leave_replaced_queue(),
             Some(Fault::Silent) => {
-                let text = "the queue does not answer; check that most of its nodes run, and their load";
+                let text = "the queue is not responding; check that a majority of its nodes are running and \
+                    not overloaded";
                 return Err(Error::new(ErrorKind::Other, operation).with_message(text));
             }
             Some(Fault::Withholding) => findings.block(
                 "no deliveries",
-                "the queue has messages, but delivers none; check that most of its nodes run",
+                "the queue is not delivering its messages; check that a majority of its nodes are running",
             ),
         }
         Ok(())
@@ -159,7 +161,7 @@ impl RabbitDriver {
         let known = self.setup();
         let found = inspect_again(&self.client, operation, &self.queue, Some(&known.profile));
         let found = within(&SystemClock, INSPECTION_LIMIT, found).await.unwrap_or_else(|| {
-            let text = "the queue does not answer; check that its nodes run";
+            let text = "the queue is not responding; check that its nodes are running";
             Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
         })?;
         let is_same_kind = [known.profile.kind, Kind::Unknown].contains(&found.kind);
@@ -174,7 +176,10 @@ impl RabbitDriver {
             found.kind != current.profile.kind || found.declaration != current.profile.declaration;
         *current = Setup::new(&self.queue, &self.options, found);
         if is_replaced {
-            tracing::info!(target: LOG, queue = self.queue, "the source adapts to other settings of its queue");
+            tracing::info!(
+                target: LOG, queue = self.queue,
+                "the queue's type or arguments have changed; the source is now using the new settings"
+            );
         }
         Ok(is_replaced)
     }

@@ -75,8 +75,9 @@ impl RabbitDriver {
         if round != Round::Unlimited && rest.iter().any(Result::is_ok) {
             tracing::warn!(
                 target: LOG, queue = self.queue, messages = batch.len(),
-                "requeued messages may lose their order, because the broker is slow or another consumer takes them; \
-                 lower `max_prefetch`, and let only one process consume at a time"
+                "requeued messages may be redelivered out of order, because the broker is slow or another \
+                 consumer is receiving them; lower `max_prefetch`, and consume from only one process at a \
+                 time"
             );
         }
         results.extend(rest);
@@ -121,10 +122,13 @@ impl RabbitDriver {
             }
         }
         if self.with(token, |open| open.planner.keeps_order())? && self.setup().profile.requeues_at_end() {
-            self.order_warning.call_once(|| tracing::warn!(
-                target: LOG, queue = self.queue,
-                "returned messages lose their order if this quorum queue has no delivery limit; set a high `delivery-limit` in a policy"
-            ));
+            self.order_warning.call_once(|| {
+                tracing::warn!(
+                    target: LOG, queue = self.queue,
+                    "requeued messages will be redelivered out of order if this quorum queue has no delivery \
+                     limit; set a high `delivery-limit` in a policy"
+                )
+            });
         }
         self.with(token, |open| {
             open.own_returns += usize::from(!token.is_returned_by_other);

@@ -82,9 +82,12 @@ impl State {
                 if is_reported(&error) && earlier.as_ref().map(Error::message) != Some(error.message()) =>
             {
                 let error = Chain(&error);
-                tracing::warn!(target: LOG, error = %Escaped(&error), "cannot restore a part of the topology; trying again");
+                tracing::warn!(
+                    target: LOG, error = %Escaped(&error),
+                    "failed to restore part of the topology; retrying"
+                );
             }
-            None if earlier.is_some() => tracing::info!(target: LOG, "{} is restored", Escaped(object)),
+            None if earlier.is_some() => tracing::info!(target: LOG, "restored {}", Escaped(object)),
             _ => {}
         }
     }
