@@ -177,7 +177,8 @@ impl BuiltinBackend for Amqp10Backend {
         if let Some(DeadLetterTarget::Queue(name)) = found.dead_letter_target() {
             return Ok(name.to_owned());
         }
-        let text = "AMQP does not show where a dead-letter exchange leads; set `dead_letter_queue`";
+        let text = "cannot find the dead-letter queue, because bindings are not visible over AMQP; set \
+            `dead_letter_queue` to its name";
         Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
     }
 

@@ -43,8 +43,9 @@ impl Binder<'_> {
         if self.try_bind(exchange, pattern).await? {
             return Ok(());
         }
-        let text =
-            format!("exchange {exchange:?} no longer exists; let the program that owns it declare it again");
+        let text = format!(
+            "exchange {exchange:?} no longer exists; the application that owns it must declare it again"
+        );
         Err(Error::new(ErrorKind::NotFound, self.node.operation).with_message(text))
     }
 

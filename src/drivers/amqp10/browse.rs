@@ -54,7 +54,8 @@ pub(super) async fn scan(
     }
     driver.close().await?;
     if seen == 0 && count > 0 && described.declaration.has_single_consumer() && has_consumers {
-        let text = "only the single active consumer gets messages; pause all consumers first";
+        let text =
+            "cannot browse while the queue's single active consumer is running; pause all consumers first";
         return Err(fail(ErrorKind::Refused).with_message(text));
     }
     Ok(())

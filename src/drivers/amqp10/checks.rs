@@ -70,8 +70,8 @@ impl Checks {
         {
             tracing::warn!(
                 target: LOG, queue, id = retry.id(),
-                "a retry keeps the `expiration` of its message, so the broker may delete it; to keep it, set a \
-                 dead-letter exchange, unless a policy has one, or use `amqp://`"
+                "a retried message keeps its `expiration`, so the broker may drop it before the retry is \
+                 due; set a dead-letter exchange unless a policy already sets one, or use `amqp://`"
             );
         }
     }
@@ -150,19 +150,20 @@ async fn inspect_dead_letters(
     Ok(match node.try_writing(names::queue(&name)).await? {
         Access::Missing if is_chosen => return Err(missing(node.operation, &name)),
         Access::Missing if is_moved => Some(format!(
-            "the broker holds dead letters until queue \"{name}\" exists; create it with `create_queue`"
+            "dead-letter queue \"{name}\" does not exist, so the broker will hold dead letters until it \
+             does; create it with `create_queue`"
         )),
         Access::Missing => Some(format!(
-            "queue \"{name}\" does not exist, so the first dead letter creates it, if the user may configure it; to \
-             use another queue, set `dead_letter_queue` or `native_dead_letters`"
+            "dead-letter queue \"{name}\" does not exist, and will be created on first use if the user has \
+             the configure permission; to use another queue, set `dead_letter_queue` or `native_dead_letters`"
         )),
         Access::Forbidden(_) if !is_moved => Some(format!(
-            "dead letters stay in this queue, because the user may not publish to queue \"{name}\"; grant `write` on \
-             `amq.default`"
+            "dead letters will stay in this queue, because the user lacks the permission to publish to queue \
+             \"{name}\"; grant `write` on `amq.default`"
         )),
         _ if options.native_dead_letters => Some(format!(
-            "dead letters are copied to queue \"{name}\", because no argument `x-dead-letter-exchange` leads to \
-             another queue; remove `native_dead_letters`"
+            "`native_dead_letters` has no effect, because the queue has no `x-dead-letter-exchange` argument \
+             that routes to another queue; dead letters are copied to queue \"{name}\", so remove the option"
         )),
         _ => None,
     })
@@ -174,8 +175,9 @@ async fn inspect_native(
     options: &SourceOptions,
 ) -> Result<Option<String>> {
     let Some(target) = queue.dead_letter_target() else {
-        let text = "the broker may drop dead letters, because no argument `x-dead-letter-exchange` leads to another \
-                    queue; a policy is not visible over AMQP, so name its queue in `dead_letter_queue`";
+        let text = "the broker may drop dead letters, because the queue has no `x-dead-letter-exchange` \
+            argument that routes to another queue; if a policy sets the exchange, set `dead_letter_queue` to \
+            the queue that is bound to it";
         return Err(Error::new(ErrorKind::Invalid, node.operation)
             .with_message(text)
             .with_context("queue", &queue.name));
@@ -192,7 +194,8 @@ async fn inspect_native(
     {
         return Err(missing(node.operation, name));
     }
-    let warning = "the broker may drop a dead letter that no queue accepts; add \"dead-letter-strategy\": \
-                   \"at-least-once\" and \"overflow\": \"reject-publish\" to the policy of the queue";
+    let warning = "the broker may drop dead letters that it cannot deliver to a queue; add \
+        \"dead-letter-strategy\": \"at-least-once\" and \"overflow\": \"reject-publish\" to the queue's \
+        policy";
     Ok((!queue.confirms_dead_letters()).then(|| warning.to_owned()))
 }

@@ -32,8 +32,8 @@ pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
     // It can panic, too.
     let decode =
         || (Body::decode_message_from_reader(SliceReader::new(&patched)), deaths.and_then(read_maps));
-    let (decoded, deaths) =
-        catch_unwind(AssertUnwindSafe(decode)).map_err(|_| "the AMQP 1.0 client cannot read this message")?;
+    let (decoded, deaths) = catch_unwind(AssertUnwindSafe(decode))
+        .map_err(|_| "the AMQP 1.0 client cannot decode this message")?;
     let mut decoded = decoded.map_err(|error| error.to_string())?;
     if let (Some(annotations), Some(deaths)) = (&mut decoded.message_annotations, deaths) {
         annotations.insert(DEATHS.into(), Value::List(deaths));

@@ -48,7 +48,8 @@ pub(super) struct Description {
 impl Description {
     pub(super) fn read(name: &str, reply: Value) -> Result<Self> {
         let Value::Map(mut reply) = reply else {
-            return Err(Error::new(ErrorKind::Other, "find queue").with_message("the reply is not a map"));
+            return Err(Error::new(ErrorKind::Other, "find queue")
+                .with_message("unexpected response from the broker: the queue description is not a map"));
         };
         let mut take = |name: &str| reply.swap_remove(&Value::from(name)).unwrap_or(Value::Null);
         let mut arguments = match read_value(take("arguments")) {
@@ -83,15 +84,18 @@ impl Description {
             "stream" => return Err(stream_refused("find queue", name)),
             _ if self.is_exclusive => {
                 let text = format!(
-                    "queue \"{name}\" is exclusive to another connection; use another name, or wait until that has closed"
+                    "queue \"{name}\" is exclusive to another connection; use another name, or wait until \
+                     that connection closes"
                 );
                 return Err(Error::new(ErrorKind::AlreadyClaimed, "find queue").with_message(text));
             }
-            _ if self.declaration.auto_delete => "an auto-delete queue".to_owned(),
+            _ if self.declaration.auto_delete => {
+                "an auto-delete queue, which the AMQP 1.0 driver does not support".to_owned()
+            }
             "classic" if options.dead_letters_of(name) == *name => return Ok(()),
-            _ => format!("a {kind} queue, and only quorum queues can delay messages"),
+            _ => format!("a {kind} queue, but only quorum queues can delay retries over AMQP 1.0"),
         };
-        let text = format!("queue \"{name}\" is {cause}; use `amqp://` with the feature `rabbitmq`");
+        let text = format!("queue \"{name}\" is {cause}; use `amqp://` with the `rabbitmq` feature");
         Err(Error::new(ErrorKind::Unsupported, "find queue").with_message(text))
     }
 

@@ -133,7 +133,10 @@ impl Settling<'_> {
         let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Declaration::is_quorum)) {
             Some(true) => return Ok(()),
             Some(false) => "only quorum queues can delay messages".to_owned(),
-            None => format!("the broker does not show if the queue can delay messages, because {ALARM}"),
+            None => format!(
+                "cannot check whether the queue can delay messages; the broker has raised an alarm because \
+                 {ALARM}"
+            ),
         };
         Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))
     }

@@ -13,16 +13,19 @@ use crate::network::tls;
 pub(super) fn not_opened(error: OpenError) -> Error {
     let fail = |kind| Error::new(kind, "connect");
     match error {
-        OpenError::SaslError { .. } => fail(ErrorKind::Unauthorized).with_message("the SASL exchange failed"),
+        OpenError::SaslError { .. } => {
+            fail(ErrorKind::Unauthorized).with_message("SASL authentication failed")
+        }
         OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
-            "the server does not speak AMQP 1.0; use `amqps10://` for an encrypted port, or `amqp://` with the \
-             feature `rabbitmq`",
+            "the server did not respond with AMQP 1.0; if this is a TLS port, use `amqps10://`; otherwise, \
+             use `amqp://` with the `rabbitmq` feature",
         ),
-        OpenError::NotImplemented(_) => fail(ErrorKind::Unsupported)
-            .with_message("the broker does not offer this kind of login; check `auth_mechanism`"),
+        OpenError::NotImplemented(_) => fail(ErrorKind::Unsupported).with_message(
+            "the broker does not offer this authentication mechanism; check the `auth_mechanism` parameter",
+        ),
         OpenError::Io(error) if exceeds_frame(&error) => fail(ErrorKind::Invalid).with_message(
-            "the user and the password do not fit into the 512 bytes that AMQP 1.0 allows for a login; use `amqp://` \
-             with the feature `rabbitmq`, which also renews OAuth 2 tokens",
+            "the user name and password exceed the 512 bytes that AMQP 1.0 allows for a login; use `amqp://` \
+             with the `rabbitmq` feature, which also renews OAuth 2 tokens",
         ),
         // With TLS 1.3, a refused client certificate shows at the first read.
         OpenError::Io(error) => tls::explain(&error).unwrap_or_else(|| lost(error)),
@@ -68,7 +71,8 @@ pub(super) fn forbidden(text: &str) -> Error {
 /// Returns the error that ends a connection to a node which cannot reach a queue.
 pub(super) fn cut_off(queue: &str) -> Error {
     let text = format!(
-        "queue \"{queue}\" answers only on another connection; this node may be cut off from its cluster"
+        "queue \"{queue}\" responds only on another connection, so the current node may be cut off from its \
+         cluster"
     );
     Error::new(ErrorKind::Disconnected, "receive").with_message(text)
 }
@@ -77,7 +81,10 @@ pub(super) fn cut_off(queue: &str) -> Error {
 pub(super) const ALARM: &str = "it is short of memory or disk space";
 
 pub(super) fn in_alarm(operation: &'static str) -> Error {
-    let text = format!("the broker accepts no messages or requests during an alarm, because {ALARM}");
+    let text = format!(
+        "the broker has raised an alarm because {ALARM}, and is blocking messages and requests until the \
+         alarm clears"
+    );
     Error::new(ErrorKind::Refused, operation).with_message(text)
 }
 

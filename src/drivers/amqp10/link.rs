@@ -257,7 +257,8 @@ impl Link {
                 let stays = |delivery: &u32| delivery.wrapping_sub(first) > span;
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages = u64::from(span) + 1,
-                    "the broker has taken back messages that were not settled within its `consumer_timeout`"
+                    "messages were not settled within the broker's `consumer_timeout`, so it will redeliver \
+                     them; raise that setting if handlers need more time"
                 );
                 self.fetched.retain(stays);
                 self.arrived.retain(|token| stays(&token.delivery));

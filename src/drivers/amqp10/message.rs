@@ -25,9 +25,10 @@ const KIND: &str = "x-basic-type";
 const LONGEST_TEXT: usize = 4_096;
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
-    const NESTED: &str = "RabbitMQ does not deliver list and table headers from AMQP 0-9-1 over AMQP 1.0, unless \
-        their names start with `x-`; if producers set such headers, run this command with `amqp://`";
-    const MOVED: &str = "RabbitMQ removes the `expiration` of a dead letter that it moves itself";
+    const NESTED: &str = "RabbitMQ drops list and table headers when it converts a message from AMQP 0-9-1 \
+        to AMQP 1.0, unless their names start with `x-`; if producers set such headers, run this command \
+        with `amqp://`";
+    const MOVED: &str = "messages that RabbitMQ itself dead-lettered have lost their `expiration`";
     let own: &[_] = match command {
         Copying::Redrive | Copying::Export => &[NESTED, MOVED],
         Copying::Move => &[NESTED],

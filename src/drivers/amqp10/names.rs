@@ -26,7 +26,7 @@ pub(super) fn check_key(operation: &'static str, key: &str) -> Result<()> {
     if key.len() <= 255 {
         return Ok(());
     }
-    let text = format!("the routing key has {} bytes; use at most 255", key.len());
+    let text = format!("the routing key is {} bytes long; use at most 255", key.len());
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 

@@ -168,6 +168,7 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
     Err(match ended(reason.as_ref()).kind() {
         _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
         ErrorKind::NotFound => missing_exchange("publish", exchange),
-        _ => fail(ErrorKind::Other).with_message(format!("{text}; other queues may have the message")),
+        _ => fail(ErrorKind::Other)
+            .with_message(format!("{text}; other bound queues may have stored the message")),
     })
 }

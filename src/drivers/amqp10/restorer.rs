@@ -199,7 +199,7 @@ impl Restorer {
                 node.declare(name, arguments).await?;
                 tracing::warn!(
                     target: LOG, queue = name,
-                    "the queue was missing after a lost connection, and has been created again without its messages"
+                    "the queue was missing after a lost connection; recreated it, but its messages are lost"
                 );
             }
         }

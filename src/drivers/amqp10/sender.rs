@@ -103,7 +103,12 @@ impl Sender {
 
     /// Returns the permit to send a message of this size.
     pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
-        check_size("publish", size, self.max_size, "send less, or raise `max_message_size` of the broker")?;
+        check_size(
+            "publish",
+            size,
+            self.max_size,
+            "send a smaller message, or raise the broker's `max_message_size`",
+        )?;
         let ended = || Error::new(ErrorKind::Disconnected, "publish");
         // A message that waits here is certainly not stored when its time is over.
         if self.is_blocked() {
@@ -186,7 +191,7 @@ impl Transfers {
         if self.should_leave(context) {
             self.server.pass_over(&self.host);
             return Poll::Ready(Err(lost(
-                "the node confirms no messages, and may be cut off from its cluster",
+                "the node is not confirming published messages, and may be cut off from its cluster",
             )));
         }
         std::task::ready!(self.session.poll_flush(context))?;

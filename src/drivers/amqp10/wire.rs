@@ -122,7 +122,10 @@ impl Session {
         // The broker hangs up if it refuses the virtual host.
         let Ok(FrameBody::Open(open)) = self.next().await else {
             let name = options.virtual_host.escape_debug();
-            let text = format!("the virtual host `{name}` is missing, forbidden or has too many connections");
+            let text = format!(
+                "the broker refused virtual host `{name}`; check that it exists, that the user has access to \
+                 it, and that no connection limit has been reached"
+            );
             return Err(Error::new(ErrorKind::NotFound, "connect").with_message(text));
         };
         // The protocol allows no limit below 512 bytes.
@@ -319,7 +322,8 @@ fn check_release(version: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "RabbitMQ {version} cannot delay single messages; use 4.3, or `amqp://` with the feature `rabbitmq`"
+        "RabbitMQ {version} cannot delay individual messages; upgrade to 4.3 or later, or use `amqp://` with \
+         the `rabbitmq` feature"
     );
     Err(Error::new(ErrorKind::Unsupported, "connect").with_message(text))
 }

@@ -196,7 +196,7 @@ async fn too_many_connections_are_not_a_missing_queue() {
     let source = broker.source("few").await.unwrap();
     node.ctl(&["set_vhost_limits", "-p", "crowded", r#"{"max-connections": 0}"#]).await;
     let error = bounded("receive", source.receive()).await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("too many connections"), "{error}");
+    assert!(error.is_transient() && error.to_string().contains("connection limit"), "{error}");
 }
 
 /// The client cannot read arrays of maps.
