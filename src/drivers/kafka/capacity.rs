@@ -16,15 +16,15 @@ const UNLIMITED: i64 = -1;
 const RETENTION_MS: &str = "retention.ms";
 const RETENTION_BYTES: &str = "retention.bytes";
 
-const NO_ROOM: &str = "the cluster allows this topic no higher `max.message.bytes` than the queue's topic, and a retry or \
-    a dead letter is larger than its record; a record near that limit is retried in the process, and stays in its queue \
-    instead of being dead-lettered; lower `max.message.bytes` of the queue's topic by a fifth";
-const SHORT_RETENTION: &str = "the cluster does not allow this topic a `retention.ms` of 30 days, and Kafka deletes a \
-    retry that is older than the retention, even if it still waits; keep retry delays and consumer downtime together \
-    well below the topic's `retention.ms`, or have it raised";
-const LIMITED_BYTES: &str = "the cluster does not allow this topic an unlimited `retention.bytes`, and Kafka deletes the \
-    oldest retries of a full partition, even if they still wait; set a circuit breaker, so that an outage causes few \
-    retries, or have the limit raised";
+const NO_ROOM: &str = "the cluster caps this topic's `max.message.bytes` at that of the main topic, so \
+    records near that limit will be retried in the process and cannot be dead-lettered; lower the main \
+    topic's `max.message.bytes` by a fifth";
+const SHORT_RETENTION: &str = "the cluster does not allow a `retention.ms` of 30 days for this retry topic, \
+    so Kafka may delete pending retries; keep retry delays plus consumer downtime well below the topic's \
+    `retention.ms`, or have it raised";
+const LIMITED_BYTES: &str = "the cluster does not allow an unlimited `retention.bytes` for this retry topic, \
+    so Kafka will delete pending retries when a partition is full; have the limit raised, or set a circuit \
+    breaker to limit retries in an outage";
 
 /// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
 #[derive(Clone, Copy, PartialEq)]

@@ -29,8 +29,8 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 /// The time limit for reading settings. They only cause warnings, and some compatible brokers never send them.
 const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
 
-const CHOICES: &str = "dead letters need a place: fix their topic, name another one with the option \
-    `dead_letter_queue`, or name another broker with `SourceOptions::with_dead_letter_broker`";
+const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
+    `SourceOptions::with_dead_letter_broker`";
 
 /// The errors of the checks for the retries of a queue.
 #[derive(Default)]
@@ -99,7 +99,7 @@ pub(super) async fn inspect(
     }
     if let Some(optional) = rights.as_ref().and_then(RetryRights::refusal) {
         text = format!(
-            "{text}; optional, so that retries need not wait in the process: {}",
+            "{text}; optionally, fix this too, so that retries do not wait in the process: {}",
             describe([&optional])
         );
     }
@@ -124,7 +124,7 @@ async fn check_dead_letters(clients: &Arc<Clients>, topics: &Topics) -> Result<(
         ErrorKind::NotFound if !topics.has_default_dead_letters(&clients.cluster.options.names) => {
             let call = format!("create_queue({:?})", format!("{name}@{owner}"));
             error.with_message(format!(
-                "the topic {name:?} for dead letters does not exist; create it with `{call}`"
+                "the dead-letter topic {name:?} does not exist; create it with `{call}`"
             ))
         }
         _ => error,
@@ -213,7 +213,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "retries wait in a topic that this source does not read; run a source without `topic_prefix` until they are done"
+            "retries from before `topic_prefix` was set are waiting in a topic that this source does not \
+             read; run a source without `topic_prefix` until they are done"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")
@@ -253,18 +254,20 @@ fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item
     let risks = [
         (
             settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),
-            "the copy of a large record may not fit; raise `max.message.bytes` above that of the queue's topic, or \
-             lower the latter",
+            "a large record may not fit into this topic when it is retried or dead-lettered; raise this \
+             topic's `max.message.bytes` above that of the main topic, or lower the main topic's",
         ),
         (
             role == Role::DeadLetters && age.or(size).is_some(),
-            "Kafka deletes old dead letters; set `retention.ms` and `retention.bytes` to -1",
+            "Kafka will delete old dead letters from this topic; set its `retention.ms` and \
+             `retention.bytes` to -1",
         ),
         (
             role == Role::Retries
                 && (size.is_some() || age.is_some_and(|age| age <= LONGEST_DELAY.as_millis() as i64)),
-            "Kafka may delete retries that wait; set `retention.ms` to 30 days, and `retention.bytes` to -1, or if \
-             the cluster forbids that, keep retry delays well below the retention",
+            "Kafka may delete pending retries from this topic; set its `retention.ms` to 30 days and \
+             `retention.bytes` to -1, or if the cluster forbids that, keep retry delays well below the \
+             retention",
         ),
     ];
     risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk))

@@ -102,7 +102,7 @@ impl Cluster {
         }
         let failure =
             lock(&self.failure).clone().filter(|(_, at)| SystemClock.now() < after(*at, FAILURE_LIFETIME));
-        let fix = "check that the brokers run, and that their `advertised.listeners` can be reached";
+        let fix = "check that the brokers are running, and that their `advertised.listeners` are reachable";
         let cause = match failure {
             Some((failure, _)) if is_over_quota(&failure) && is_over_quota(&error) => return error,
             Some((failure, _)) if !failure.is_transient() || is_over_quota(&failure) => failure.to_string(),
@@ -144,7 +144,10 @@ impl Cluster {
         if last.is_none_or(|last| after(last, WARNING_INTERVAL) <= now) {
             *last = Some(now);
             drop(last);
-            tracing::warn!(target: LOG, error = %Escaped(error), "a quota has refused a login; trying again");
+            tracing::warn!(
+                target: LOG, error = %Escaped(error),
+                "the broker refused a login because of its connection quota; retrying"
+            );
         }
     }
 
@@ -181,10 +184,10 @@ impl Cluster {
         let created: C = config.create_with_context(context).map_err(|error| match error {
             KafkaError::ClientCreation(text) => {
                 let text = text.replace("message.timeout.ms", "publish_timeout_ms");
-                invalid(format!("librdkafka refuses the settings: {text}"))
+                invalid(format!("librdkafka rejected the settings: {text}"))
             }
             // The other errors quote a value.
-            _ => invalid("a setting or the login has a null character; remove it"),
+            _ => invalid("a setting, the user name or the password contains a NUL character; remove it"),
         })?;
         let created = Arc::new(created);
         if let Some(token) = token {
@@ -371,7 +374,9 @@ impl<T: Send + Sync> Context<T> {
             return login.token().map(drop);
         }
         let (user, password) = login.user_and_password()?;
-        client.sasl_set_credentials(&user, &password).map_err(|_| invalid("the login has a null character"))
+        client
+            .sasl_set_credentials(&user, &password)
+            .map_err(|_| invalid("the user name or password contains a NUL character"))
     }
 }
 

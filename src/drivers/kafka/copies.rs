@@ -44,7 +44,10 @@ impl Copies {
     pub(super) async fn write(&self, topic: &Topic, message: &Message, delay: Duration) -> Result<()> {
         if delay > LONGEST_DELAY {
             self.shortened_delay.call_once(|| {
-                tracing::warn!(target: LOG, topic = topic.name, "a retry comes early, because it can wait at most 7 days on Kafka");
+                tracing::warn!(
+                    target: LOG, topic = topic.name,
+                    "shortened a retry delay to 7 days, which is the maximum on Kafka"
+                );
             });
         }
         let due = (!delay.is_zero()).then(|| SystemClock.wall() + delay.min(LONGEST_DELAY));

@@ -17,8 +17,8 @@ const QUOTA_PHRASES: [&str; 5] =
     ["too many connect", "too many requests", "rate exceeded", "rate limit", "quota exceeded"];
 
 /// Replaces the text of the broker, which can name the user.
-const QUOTA: &str = "the login exceeds the broker's quota for new connections; raise that quota, or start fewer \
-    processes at once";
+const QUOTA: &str = "the broker's quota for new connections was exceeded; raise that quota, or start fewer \
+    processes at the same time";
 
 thread_local! {
     /// The failed login that the current poll has just reported to its context.
@@ -54,8 +54,8 @@ impl<'a> Request<'a> {
 
     pub(super) fn undecodable(self, batch: &BadBatch) -> Error {
         Error::new(ErrorKind::Other, self.operation).with_message(format!(
-            "a record batch of the topic {:?} is corrupt: {}; make an intact replica the leader, or set `check.crcs=false` \
-             to accept damaged records",
+            "a record batch in topic {:?} is corrupt: {}; make an intact replica the leader, or set \
+             `check.crcs=false` to accept damaged records",
             self.topic, batch.reason
         ))
     }
@@ -65,7 +65,7 @@ impl<'a> Request<'a> {
         let error = |kind, text: String| Error::new(kind, operation).with_message(text);
         let refused = |text| error(ErrorKind::Refused, text).with_transient(false);
         let forbidden =
-            |needed| refused(format!("a permission is missing; allow {needed}")).for_missing_permission();
+            |needed| refused(format!("permission denied; grant {needed}")).for_missing_permission();
         let plain = |kind| Error::new(kind, operation).with_context("topic", topic);
         let code =
             if let KafkaError::AdminOp(code) = cause { Some(code) } else { cause.rdkafka_error_code() };
@@ -79,44 +79,53 @@ impl<'a> Request<'a> {
             Code::TopicAuthorizationFailed => forbidden(format!("`{permission}` on the topic {topic:?}")),
             Code::GroupAuthorizationFailed => forbidden(format!("`Read` on the group {group:?}")),
             Code::ClusterAuthorizationFailed => forbidden(format!(
-                "`{permission}` on the topic {topic:?}, and before Kafka 2.8 `IdempotentWrite` on the cluster"
+                "`{permission}` on the topic {topic:?} and, before Kafka 2.8, `IdempotentWrite` on the \
+                 cluster"
             )),
             Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => refused(format!(
-                "the record is too large; raise `max.message.bytes` of the topic {topic:?}, or your `message.max.bytes`"
+                "the record is too large; raise `max.message.bytes` on the topic {topic:?}, or the client's \
+                 `message.max.bytes`"
             )),
             Code::TopicDeletionDisabled => {
-                refused("the brokers delete no topics; set their `delete.topic.enable`".into())
+                refused("topic deletion is disabled; set `delete.topic.enable=true` on the brokers".into())
             }
             Code::InvalidRecord | Code::InvalidDifferentRecord => refused(format!(
-                "the record is invalid; if the topic {topic:?} is compacted, set `kafka::KEY`"
+                "the record is invalid; if the topic {topic:?} is compacted, give the message a key with \
+                 `with_key` or the `kafka::KEY` header"
             )),
             Code::InvalidTopic if role != Role::Main => refused(format!(
-                "the name {topic:?} differs from another only in `.` and `_`; set `retry_topic` and the option \
-                 `dead_letter_queue` to topics that exist"
+                "the topic name {topic:?} collides with an existing topic that differs only in `.` and `_`; \
+                 set `retry_topic` and `dead_letter_queue` to existing topics"
             )),
             Code::InvalidTopic => refused(format!(
-                "the name {topic:?} is reserved, or differs from another only in `.` and `_`; choose another one"
+                "the topic name {topic:?} is reserved, or collides with an existing topic that differs only \
+                 in `.` and `_`; choose another name"
             )),
             Code::PolicyViolation | Code::InvalidConfig => refused(format!(
-                "the cluster's policy refuses the settings of the topic {topic:?}; create it with your own tools, which \
-                 show the rule, as `docs/brokers/kafka.md` describes"
+                "the cluster's topic policy rejected the settings for {topic:?}; create the topic with \
+                 Kafka's own tools, which show the violated rule (see `docs/brokers/kafka.md`)"
             )),
             Code::InvalidReplicationFactor => refused(format!(
-                "the cluster refuses the replication factor of the topic {topic:?}; start the brokers that are down, or \
-                 create it with your own tools"
+                "the cluster rejected the replication factor for the topic {topic:?}; start any brokers that \
+                 are down, or create the topic yourself"
             )),
             Code::InconsistentGroupProtocol | Code::UnsupportedAssignor => refused(format!(
-                "the group {group:?} assigns partitions in another way; set `{STRATEGY}` as its members do"
+                "the consumer group {group:?} uses a different partition assignment strategy; set \
+                 `{STRATEGY}` to match its other members"
             )),
             Code::FencedInstanceId | Code::UnreleasedInstanceId => refused(format!(
-                "another member of the group {group:?} has this `group.instance.id`; give each process its own"
+                "another member of the group {group:?} has the same `group.instance.id`; give each process a \
+                 unique one"
             )),
-            Code::InvalidSessionTimeout => {
-                refused("the broker does not allow this `session.timeout.ms`; use 6000 to 1800000".into())
-            }
+            Code::InvalidSessionTimeout => refused(
+                "the broker does not allow this `session.timeout.ms`; by default, it accepts 6000 to 1800000"
+                    .into(),
+            ),
             Code::UnsupportedVersion | Code::UnsupportedFeature => error(
                 ErrorKind::Unsupported,
-                "the broker is too old for a setting; `group.protocol=consumer` needs Kafka 4.0".into(),
+                "the broker is too old for one of the settings; for example, `group.protocol=consumer` \
+                 requires Kafka 4.0"
+                    .into(),
             ),
             Code::Authentication if matches!(cause, KafkaError::MessageConsumption(_)) => {
                 match POLLED_LOGIN.take() {
@@ -145,12 +154,12 @@ impl<'a> Request<'a> {
 fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     let purpose = match role {
         Role::Main => return missing(operation, topic),
-        Role::Retries => "retries",
-        Role::DeadLetters => "dead letters",
+        Role::Retries => "retry",
+        Role::DeadLetters => "dead-letter",
     };
     Error::new(ErrorKind::NotFound, operation).with_message(format!(
-        "the topic {topic:?} for {purpose} does not exist; call `create_queue` with the group in the URL, or create it \
-         as `docs/brokers/kafka.md` describes"
+        "the {purpose} topic {topic:?} does not exist; create it with `create_queue` and a `group` in the \
+         URL, or create it yourself (see `docs/brokers/kafka.md`)"
     ))
 }
 
@@ -170,18 +179,19 @@ pub(super) fn of_connection(code: Code, reason: &str, has_connected: bool) -> Op
         Code::Authentication if reason.contains("not valid in current SASL state") => match has_connected {
             // A broker refuses two renewals of a login within 1 s, which a token near its end causes.
             true => disconnected(reason),
-            false => error(ErrorKind::Unauthorized, "; remove the login, or choose a port with SASL"),
+            false => error(ErrorKind::Unauthorized, "; remove the credentials, or connect to a SASL port"),
         },
         Code::Authentication if reason.starts_with("Failed to acquire") => error(ErrorKind::Unauthorized, ""),
         Code::Authentication if reason.contains("supported mechanisms") => {
-            error(ErrorKind::Unauthorized, "; set `sasl.mechanism`")
+            error(ErrorKind::Unauthorized, "; set `sasl.mechanism` to one that the broker supports")
         }
         // The text of the broker can name the user.
         Code::Authentication => Error::new(ErrorKind::Unauthorized, "connect"),
         Code::SSL if reason.contains("certificate verify failed") => {
             let first = crate::network::tls::trust_store_fix();
             permanent(&format!(
-                "; {first}set `tls_ca_file`, and `tls_verify=ca` if the certificate has another name"
+                "; {first}set `tls_ca_file`, and also `tls_verify=ca` if the certificate is for a different \
+                 host name"
             ))
         }
         Code::SSL | Code::BrokerTransportFailure
@@ -225,8 +235,10 @@ pub(super) fn of_start(error: Error) -> Error {
     };
     match error.message().filter(|reason| error.is_transient() && is_advertised(reason)) {
         Some(reason) => {
-            let text =
-                format!("{reason}; this address is from `advertised.listeners`, and must be reachable");
+            let text = format!(
+                "{reason}; this address comes from the broker's `advertised.listeners`, and must be \
+                 reachable from this host"
+            );
             error.with_message(text)
         }
         None => error,
@@ -238,13 +250,13 @@ pub(super) fn disconnected(reason: &str) -> Error {
     let has = |words| reason.contains(words);
     let is_turned_away = has("/bootstrap: Disconnected");
     let hint = if has("SSL handshake failed") {
-        "; check that this port has TLS"
+        "; check that this port uses TLS"
     } else if has("Invalid response size")
         || is_turned_away && !has("ssl://") && has("state APIVERSION_QUERY")
     {
-        "; if this port has TLS, set `tls=true`"
+        "; if this port uses TLS, set `tls=true`"
     } else if is_turned_away && !has("sasl_") && has("state UP") {
-        "; if this port needs a login, write `kafka://user:password@host`"
+        "; if this port requires SASL, use `kafka://user:password@host`"
     } else {
         ""
     };

@@ -181,7 +181,7 @@ impl Feed {
     fn warn_of_truncation(&self, partition: i32, offset: i64) {
         tracing::warn!(
             target: LOG, topic = self.topic.name, partition, offset,
-            "the partition was truncated or created again; reading it from an earlier offset"
+            "the partition was truncated or recreated; reading it from an earlier offset"
         );
     }
 
@@ -323,5 +323,5 @@ impl Feed {
 }
 
 fn stale() -> Error {
-    Error::new(ErrorKind::Stale, "settle").with_message("the group has assigned the partition again")
+    Error::new(ErrorKind::Stale, "settle").with_message("the consumer group has reassigned the partition")
 }

@@ -259,8 +259,9 @@ impl Session<'_> {
         for detail in context.signals.take_resets() {
             tracing::warn!(
                 target: LOG, detail,
-                "Kafka has deleted records before the group read them, unless the commit is beyond the end or a batch is \
-                 corrupt; raise `retention.ms` of the topic"
+                "Kafka has probably deleted records before the group read them; raise the topic's \
+                 `retention.ms` (a committed offset past the end, or a corrupt batch, also causes this \
+                 warning)"
             );
         }
         for (topic, rewrite) in context.signals.take_rewrites() {
@@ -324,7 +325,7 @@ impl Session<'_> {
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
                 let (group, cause) = (&self.shared.main.group, code.unwrap_or(Code::Unknown));
-                tracing::warn!(target: LOG, group, error = %Escaped(&cause), "a request for records failed");
+                tracing::warn!(target: LOG, group, error = %Escaped(&cause), "a fetch request failed");
             }
             _ => return Err(error),
         }

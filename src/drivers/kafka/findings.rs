@@ -10,12 +10,12 @@ use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
-const GAPS: &str = "have stopped, because about 1,000 unfinished records fill their commits; if these are retries that \
-    wait in this process, allow the topic for retries";
-const WITHHELD: &str = "deliver no records; look for a missing leader, a quota, or a transaction that a producer has left \
-    open";
-const DELAYS: &str =
-    "have stopped, because too many retries wait; later ones can be late, unless you add partitions";
+const GAPS: &str = "are stalled, because the commit metadata can track only about 1,000 unfinished records; \
+    if these are retries waiting in the process, create the retry topic and grant access to it";
+const WITHHELD: &str = "are not delivering their records; check for a missing leader, a quota, or a \
+    transaction that a producer has left open";
+const DELAYS: &str = "are paused, because too many retries are waiting, so further retries may be late; add \
+    partitions to the retry topic";
 
 /// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
 ///
@@ -25,14 +25,17 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     let about_partitions = |cause: &str, find: fn(&Feed) -> Vec<i32>| {
         let mut found = readings.iter().map(|reading| (find(&reading.feed), &reading.feed.topic.name));
         let (partitions, topic) = found.find(|(partitions, _)| !partitions.is_empty())?;
-        Some(format!("the partitions {partitions:?} of {topic:?} {cause}"))
+        Some(format!("partitions {partitions:?} of topic {topic:?} {cause}"))
     };
 
     let refusal = lock(&inputs.refusal).clone();
     let fault = all.iter().find_map(|input| input.health().err()).filter(|_| inputs.health().is_ok());
     let blockages = [
-        ("new topic", refusal.map(|error| format!("a topic matches the pattern, but is not read: {error}"))),
-        ("topic", fault.map(|error| format!("one of the topics is not read: {error}"))),
+        (
+            "new topic",
+            refusal.map(|error| format!("a topic matches the pattern, but cannot be consumed: {error}")),
+        ),
+        ("topic", fault.map(|error| format!("one of the source's topics cannot be consumed: {error}"))),
         ("corrupt", about_corruption(&readings, describe_corruption)),
         ("gaps", about_partitions(GAPS, |feed| feed.partitions_that(Partition::has_too_many_gaps))),
         ("withheld", about_partitions(WITHHELD, |feed| lock(&feed.withheld).clone())),
@@ -49,11 +52,18 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         findings.warn("skip", text);
     }
     if all.is_empty() {
-        findings.warn("pattern", "no topic that this user may describe matches the pattern");
+        findings.warn(
+            "pattern",
+            "no topic matches the pattern; check the pattern, and that the user has the `Describe` \
+             permission on the topics",
+        );
     }
     if let Some(error) = all.iter().find_map(|input| lock(&input.destinations().refusal).clone()) {
         let cause = error.message().unwrap_or_default();
-        findings.warn("retries", format!("retries will wait in this process: {cause}"));
+        findings.warn(
+            "retries",
+            format!("retries will wait in this process, because the retry topic cannot be used: {cause}"),
+        );
     }
     if let Some(text) = about_partitions(DELAYS, |feed| feed.partitions_that(Partition::has_too_many_delays))
     {
@@ -84,16 +94,17 @@ fn describe_corruption(
     Corruption { batch, .. }: &Corruption,
 ) -> Option<String> {
     Some(format!(
-        "partition {partition} of {:?} has stopped at offset {}, because a record batch cannot be decoded: {}; make an \
-         intact replica the leader, or reset the offset of the group past the batch",
+        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch cannot be \
+         decoded: {}; make an intact replica the leader, or reset the group's offset past the batch",
         topic.name, batch.offset, batch.reason
     ))
 }
 
 fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
     Some(format!(
-        "to skip the corrupt batch and lose its records, let the earlier ones finish, stop the consumers, and run \
-         `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic {}:{partition} --to-offset {}`",
+        "to skip the corrupt batch and lose its records, wait for the earlier records to finish, stop the \
+         consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
+         {}:{partition} --to-offset {}`",
         topic.group, topic.name, corruption.end?
     ))
 }

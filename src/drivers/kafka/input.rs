@@ -102,8 +102,9 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     if !stored.is_empty() {
         tracing::warn!(
             target: LOG, topic = topic.name, partitions = ?Vec::from_iter(stored.keys()),
-            "partitions without a commit are read from their start, because the group is not new; to skip their \
-             records, set `latest_applies_to=partition`"
+            "reading partitions without a committed offset from the beginning, because \
+             `auto.offset.reset=latest` applies only to new groups; to skip their records, set \
+             `latest_applies_to=partition`"
         );
     }
     Ok(0)
@@ -134,7 +135,8 @@ impl Input {
         started.await.unwrap_or_else(|| {
             tracing::warn!(
                 target: LOG, topic = feed.topic.name,
-                "some partitions have no commit yet; with `latest`, their next owner skips the records until then"
+                "some partitions have no committed offset yet; if they are reassigned before the first \
+                 commit, `auto.offset.reset=latest` will skip the records that arrived in the meantime"
             );
             Ok(())
         })

@@ -60,7 +60,8 @@ impl Login {
         let extensions = read_extensions(extensions)?;
         if !extensions.is_empty() && sasl != Sasl::Token {
             return Err(invalid(format!(
-                "only OAUTHBEARER sends extensions; set `sasl.mechanism=OAUTHBEARER`, or remove `{EXTENSIONS}`"
+                "SASL extensions require OAUTHBEARER; set `sasl.mechanism=OAUTHBEARER`, or remove \
+                 `{EXTENSIONS}`"
             )));
         }
         Ok(Self {
@@ -74,7 +75,9 @@ impl Login {
     pub(super) fn user_and_password(&self) -> Result<(String, String)> {
         let Credentials { user, password } = self.credentials()?;
         user.zip(password).ok_or_else(|| {
-            invalid("the login needs a user and a password; write `kafka://user:password@host`")
+            invalid(
+                "SASL authentication requires both a user and a password; use `kafka://user:password@host`",
+            )
         })
     }
 
@@ -102,7 +105,10 @@ impl Login {
             (Ok(token), _) => Ok(lock(&self.token).insert(token).clone()),
             (Err(error), None) => Err(error),
             (Err(error), Some(last)) => {
-                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "cannot renew the token; using the last one");
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "failed to renew the OAuth token; using the current one, which has not expired yet"
+                );
                 Ok(last)
             }
         }
@@ -126,7 +132,8 @@ impl Login {
             AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
         result.recv_timeout(LIMIT).map_err(|_| {
             let text =
-                "the credentials function panicked, or the runtime that opened the broker does not run";
+                "the credentials function panicked, or the Tokio runtime that opened the broker is blocked \
+                 or has shut down";
             Error::new(ErrorKind::Other, "connect").with_message(text)
         })?
     }
@@ -157,7 +164,7 @@ pub(super) fn read_extensions(text: &str) -> Result<Vec<CString>> {
                 "the key `auth` is reserved for the token; remove `auth` from `{EXTENSIONS}`"
             )));
         } else if parts.iter().step_by(2).any(|known| known.as_bytes() == key.as_bytes()) {
-            return Err(wrong("a list that has each key once"));
+            return Err(wrong("a list without duplicate keys"));
         }
         for part in [key, value] {
             parts.push(CString::new(part).map_err(|_| not_printable())?);

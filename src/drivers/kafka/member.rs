@@ -153,7 +153,8 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
     }
     tracing::info!(
         target: LOG, topic = feed.topic.name, max_members,
-        "the topic shares a group member, so processes may get unequal parts of it; raise `max_members` to avoid that"
+        "this topic shares a group member with other topics, so its partitions may be spread unevenly across \
+         processes; raise `max_members` to avoid that"
     );
     members.iter().min_by_key(|member| lock(&member.shared.roster).attached)
 }
@@ -177,7 +178,8 @@ impl Shared {
     }
 
     fn lost_coordinator(&self) -> Error {
-        let text = "the coordinator of the group does not reply; check that most brokers and controllers run";
+        let text = "the group coordinator is not responding; check that a majority of the brokers and \
+            controllers are running";
         Error::new(ErrorKind::Disconnected, "receive")
             .with_message(text)
             .with_context("group", &self.first.group)
@@ -227,7 +229,10 @@ impl Member {
         let mut changes = self.shared.status.subscribe();
         if within(&SystemClock, JOIN_LIMIT, changes.wait_for(is_decided)).await.is_none() {
             let group = &self.shared.first.group;
-            tracing::warn!(target: LOG, group, "the group has not assigned partitions after 60 s");
+            tracing::warn!(
+                target: LOG, group,
+                "still waiting for the consumer group to assign partitions after 60 s"
+            );
         }
         self.shared.failure().map_or(Ok(()), Err)
     }

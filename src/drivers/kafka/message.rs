@@ -50,12 +50,14 @@ const PRIVATE: [&str; 8] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DU
 const COPY_PREFIX: &str = "windlass:";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const RETRY_TOPIC: &str = "other groups must not see a record twice, so a redrive goes to the retry topic of this \
-        group, which only windlass reads; it has the key, the partition and the timestamp in headers there";
-    const PARTITION: &str = "a record with a key goes to the partition that Java's producer would choose, so records \
-        with different keys can lose their common partition";
-    const AGE: &str = "a record gets the current time, and the header `windlass-timestamp`, if it is older than half \
-        of the `retention.ms` of the topic, if that setting cannot be read, or if the topic has `LogAppendTime`";
+    const RETRY_TOPIC: &str = "redriven records go to this group's retry topic, which only windlass reads, \
+        so that other groups do not see them twice; their original key, partition and timestamp are kept in \
+        headers";
+    const PARTITION: &str = "records with a key are partitioned as the Java client would do it, so different \
+        keys that shared a partition may end up in different ones";
+    const AGE: &str = "a record's timestamp is reset to the current time if the record is older than half of \
+        the topic's `retention.ms`, if that setting cannot be read, or if the topic uses `LogAppendTime`; \
+        the original is kept in the `windlass-timestamp` header";
     match command {
         Copying::Redrive => vec![RETRY_TOPIC],
         Copying::Move | Copying::Import => vec![PARTITION, AGE],
@@ -161,7 +163,7 @@ fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<Outgo
     let is_wanted = |name: &str| name != ID_TOPIC && !without.contains(&name);
     for (name, value) in message.headers().iter().filter(|(name, _)| is_wanted(name)) {
         if PRIVATE.contains(&name) || name.contains('\0') {
-            let text = format!("the header name {name:?} is reserved or has a null character; rename it");
+            let text = format!("the header name {name:?} is reserved or contains a NUL character; rename it");
             return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
         }
         wanted.insert(name, to_bytes(name, value)?);

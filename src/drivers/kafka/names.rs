@@ -112,7 +112,7 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn group_of<'a>(&'a self, options: &'a SourceOptions) -> Result<&'a str> {
         options.group.as_deref().or(self.group.as_deref()).ok_or_else(|| {
-            invalid("there is no consumer group; add one to the URL, as in `kafka://host?group=billing`")
+            invalid("no consumer group is set; add one to the URL, as in `kafka://host?group=billing`")
         })
     }
 
@@ -143,12 +143,14 @@ impl Names {
         let name = chosen.unwrap_or_else(|| self.derive(queue, group, "dlq"));
         if [queue, &name].contains(&&*retries.name) {
             return Err(invalid(
-                "`retry_topic` names the queue or its dead-letter queue; choose another topic",
+                "`retry_topic` must differ from the main topic and the dead-letter topic; choose another \
+                 topic",
             ));
         }
         if name == queue {
             return Err(invalid(
-                "dead letters would return to their handler; set `dead_letter_queue` to another topic",
+                "the dead-letter topic must differ from the main topic; set `dead_letter_queue` to another \
+                 topic",
             ));
         }
         Ok(Topics::Queue { main, retries, dead_letters: dead_letters(name, group)? })
@@ -189,7 +191,8 @@ impl Names {
     /// Returns a name for the dead letters of a queue that [`topics`](Self::topics) understands without the options.
     pub(super) fn dead_letter_queue(&self, queue: &str, options: &SourceOptions) -> Result<String> {
         if options.dead_letter_broker().is_some() {
-            let text = "the dead letters of this queue are on another broker; use that one";
+            let text =
+                "this queue's dead letters are stored on another broker; connect to that broker instead";
             return Err(Error::new(ErrorKind::NotFound, "find topic").with_message(text));
         }
         let topics = self.topics(queue, options)?;
@@ -207,7 +210,9 @@ pub(super) fn is_topic_and_group(name: &str, topics: &BTreeSet<String>) -> bool 
 /// Returns the topic for the name of a queue that is no dead-letter queue.
 pub(super) fn topic_of(queue: &str) -> Result<&str> {
     if is_several(queue) {
-        return Err(invalid(format!("{queue:?} stands for several topics; name one of them")));
+        return Err(invalid(format!(
+            "{queue:?} is a list or pattern of topics, but this operation needs a single topic"
+        )));
     }
     let topic = queue.strip_suffix(PLAIN).unwrap_or(queue);
     check_topic(topic).map(|()| topic)
@@ -239,7 +244,7 @@ pub(super) fn check_topic(name: &str) -> Result<()> {
         return Ok(());
     }
     Err(invalid(format!(
-        "no topic can have the name {name:?}; use 1 to 249 letters, digits, `.`, `_` and `-`"
+        "{name:?} is not a valid topic name; use 1 to 249 ASCII letters, digits, `.`, `_` and `-`"
     )))
 }
 

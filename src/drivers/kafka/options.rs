@@ -82,10 +82,10 @@ const FIXED: [(&str, &str); 6] = [
 
 /// Settings that are refused, with the fix.
 const REFUSED: [(&str, &str); 5] = [
-    ("bootstrap.servers", "write the hosts after `kafka://`"),
+    ("bootstrap.servers", "list the hosts after `kafka://`"),
     ("group.id", "use `group`"),
     ("message.timeout.ms", "use `publish_timeout_ms`"),
-    ("sasl.jaas.config", "write `kafka://user:password@host`"),
+    ("sasl.jaas.config", "use `kafka://user:password@host`"),
     ("transactional.id", "remove it, because windlass does not publish in transactions"),
 ];
 
@@ -148,7 +148,8 @@ impl Options {
         let url = &mut endpoint.url;
         if !url.path.is_empty() || url.fragment.is_some() {
             return Err(invalid(
-                "the URL has a path or a `#`; write `kafka://host?group=billing`, and `%23` for `#`",
+                "the URL cannot contain a path or a `#`; use the form `kafka://host?group=billing`, and \
+                 encode `#` as `%23`",
             ));
         }
         for (name, _) in &mut url.parameters {
@@ -181,8 +182,9 @@ impl Options {
             Some(millis @ 1..=3_600_000) => Duration::from_millis(millis),
             Some(_) => return Err(wrong_value("commit_interval_ms", COMMIT_INTERVALS)),
         };
-        let max_members =
-            url.take_as("max_members", "a number from 1 on")?.map_or(MAX_MEMBERS, NonZeroUsize::get);
+        let max_members = url
+            .take_as("max_members", "a whole number of at least 1")?
+            .map_or(MAX_MEMBERS, NonZeroUsize::get);
         let mut client = ClientConfig::new();
         client.set_log_level(RDKafkaLogLevel::Debug).set("bootstrap.servers", hosts(url));
         client.set("client.id", "windlass").set("socket.keepalive.enable", "true");
@@ -380,8 +382,8 @@ fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Dura
     if chosen.is_some_and(|chosen| limit < chosen) {
         tracing::warn!(
             target: LOG, ?limit,
-            "a rebalance cancels handlers before `revoke_timeout_ms`, because the group waits only for \
-             `max.poll.interval.ms`; raise or remove that"
+            "`revoke_timeout_ms` is capped by `max.poll.interval.ms`, so a rebalance will cancel handlers \
+             earlier than configured; raise or remove `max.poll.interval.ms`"
         );
     }
     limit
@@ -448,7 +450,8 @@ fn set_tls(tls: &Tls, config: &mut ClientConfig) -> Result<()> {
     let Tls { ca_file, certificate_file, key_file, server_name, verify } = tls;
     if server_name.is_some() {
         return Err(invalid(
-            "each Kafka broker has its own name; replace `tls_server_name` with `tls_ca_file` and `tls_verify=ca`",
+            "`tls_server_name` is not supported, because each Kafka broker has its own host name; use \
+             `tls_ca_file` with `tls_verify=ca` instead",
         ));
     }
     for (name, file) in [("ca", ca_file), ("certificate", certificate_file), ("key", key_file)] {
@@ -471,7 +474,10 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
     for (name, value) in FIXED {
         let number = if value == "all" { "-1" } else { "0" };
         if url.take(name).is_some_and(|chosen| !chosen.eq_ignore_ascii_case(value) && chosen != number) {
-            return Err(wrong_value(name, &format!("`{value}`, because the guarantees depend on it")));
+            return Err(wrong_value(
+                name,
+                &format!("`{value}`, because windlass's delivery guarantees depend on it"),
+            ));
         }
         config.set(name, value);
     }

@@ -48,7 +48,8 @@ impl Patterns {
             Err(error) if inspector.stop.is_cancelled() => return Err(error),
             Err(error) if self.is_first_mention(name) => tracing::warn!(
                 target: LOG, topic = name, error = %Escaped(Chain(&error)),
-                "a pattern leaves out a topic that it cannot read; ignore this if it has the retries of another group"
+                "skipping a topic that matches the pattern, but cannot be read; ignore this if it is another \
+                 group's retry topic"
             ),
             Err(error) => {
                 tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")
@@ -72,7 +73,8 @@ pub(super) async fn find(
     {
         tracing::warn!(
             target: LOG, topic,
-            "a pattern matches no topic whose name ends with `.dlq`; to read this one, open it with `:topic` after its name"
+            "skipping a topic that matches the pattern, because its name ends with `.dlq`; to read it, open \
+             it separately with `:topic` appended to its name"
         );
     }
 

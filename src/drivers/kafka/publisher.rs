@@ -136,8 +136,11 @@ impl Producer {
         choose: impl FnOnce(i32) -> Option<i32>,
     ) -> Result<()> {
         // The setting in the URL does not apply to copies.
-        let fix =
-            if role == Role::Main { "send less, or raise your `message.max.bytes`" } else { "send less" };
+        let fix = if role == Role::Main {
+            "send a smaller message, or raise the client's `message.max.bytes`"
+        } else {
+            "send a smaller message"
+        };
         check_size("publish", record.size_in(topic), self.max_bytes, fix)
             .map_err(|error| error.with_context("topic", topic))?;
         let request = Request::new("publish", "Write", topic, role);
@@ -225,7 +228,7 @@ impl Connection {
     fn client(&self) -> Result<Arc<Client>> {
         let client = self.client.upgrade().filter(|_| !self.thread.stopping().is_cancelled());
         client.ok_or_else(|| {
-            Error::new(ErrorKind::Disconnected, "publish").with_message("the client has ended")
+            Error::new(ErrorKind::Disconnected, "publish").with_message("the Kafka producer has shut down")
         })
     }
 

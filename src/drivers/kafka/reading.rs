@@ -108,8 +108,9 @@ impl Reading {
         let error = closed.err().or_else(|| self.member.commit_failure());
         let error = error.unwrap_or_else(|| Error::new(ErrorKind::Other, "commit"));
         let cause = error.message().map(|text| format!("{text}; ")).unwrap_or_default();
-        Err(error
-            .with_message(format!("{cause}without the last commit, finished records can be handled again")))
+        Err(error.with_message(format!(
+            "{cause}the final offset commit failed, so finished records may be redelivered"
+        )))
     }
 
     async fn leave(&self) -> Result<()> {
@@ -120,8 +121,10 @@ impl Reading {
             self.member.stop().await;
             if self.feed.is_committed() { Ok(()) } else { flushed }
         });
-        let timeout =
-            || Error::new(ErrorKind::Timeout, "leave group").with_message("the coordinator does not reply");
+        let timeout = || {
+            Error::new(ErrorKind::Timeout, "leave group")
+                .with_message("the group coordinator did not respond")
+        };
         left.await.ok_or_else(timeout)?
     }
 

@@ -43,15 +43,16 @@ pub(super) async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copie
     if count == 1 {
         tracing::warn!(
             target: LOG, topic = main.name,
-            "the topic has one replica, so its records are lost with one broker; add replicas with \
-             `kafka-reassign-partitions`, and set `default.replication.factor` for new topics"
+            "the topic has only one replica, so losing one broker can lose its records; add replicas with \
+             `kafka-reassign-partitions`, and raise `default.replication.factor` for new topics"
         );
     }
     for topic in copies {
         if Replicas::of(clients, topic).await.is_some_and(|own| own.count < count) {
             tracing::warn!(
                 target: LOG, topic = topic.name, wanted = count,
-                "the topic has fewer replicas than that of the queue; add replicas with `kafka-reassign-partitions`"
+                "this retry or dead-letter topic has fewer replicas than the main topic; add replicas with \
+                 `kafka-reassign-partitions`"
             );
         }
     }

@@ -25,13 +25,15 @@ impl Selection {
         let list: BTreeSet<_> = name.split(',').map(|queue| queue.trim().to_owned()).collect();
         if list.iter().any(|queue| is_dead_letter_queue(queue)) {
             return Err(invalid(format!(
-                "{name:?} includes a dead-letter queue; open that alone, or write `pay.dlq:topic` for a plain topic"
+                "{name:?} includes a dead-letter queue; open it separately, or if it is an ordinary topic, \
+                 append `:topic`, as in `pay.dlq:topic`"
             )));
         }
         if !name.starts_with('^') {
             if name.contains('^') {
                 return Err(invalid(format!(
-                    "the list `{name}` has a pattern; write one pattern, as in `^(a$|b)`"
+                    "the topic list `{name}` contains a pattern; use a single pattern instead, such as \
+                     `^(a$|b)`"
                 )));
             }
             return Ok(Self::List(list));

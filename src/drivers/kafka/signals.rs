@@ -138,8 +138,8 @@ impl Signals {
 pub(super) fn warning_for(version: &str) -> Option<String> {
     (!TESTED_VERSIONS.contains(&version)).then(|| {
         format!(
-            "windlass has not been tested with librdkafka {version}, and may skip records if a partition \
-             is truncated; update windlass, or pin the version of `rdkafka-sys` that ends with +{}",
+            "windlass has not been tested with librdkafka {version}, and may skip records if a partition is \
+             truncated; update windlass, or pin `rdkafka-sys` to the version that ends with +{}",
             TESTED_VERSIONS.join(" or +")
         )
     })

@@ -37,7 +37,11 @@ impl Timestamps {
                     Ok(admin) => highest_age(&Box::pin(admin.settings(topic)).await),
                     Err(error) => {
                         let error = Chain(&error);
-                        tracing::warn!(target: LOG, topic, error = %Escaped(&error), "cannot read the retention, so copies get the current time");
+                        tracing::warn!(
+                            target: LOG, topic, error = %Escaped(&error),
+                            "failed to read the topic's retention settings, so copied records get the \
+                             current time as their timestamp"
+                        );
                         Duration::ZERO
                     }
                 };

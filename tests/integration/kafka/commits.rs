@@ -88,7 +88,7 @@ async fn commits_advance_after_retention_has_passed_them() {
     let source = broker.source(queue).await.unwrap();
     ack_numbers(&source, 15..20).await;
     until_committed(kafka, queue, 20, "").await;
-    assert!(logs.text().contains("WARN message=Kafka has deleted records"), "{}", logs.text());
+    assert!(logs.text().contains("WARN message=Kafka has probably deleted records"), "{}", logs.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -37,7 +37,7 @@ async fn start(parameters: &str) -> (Cluster, Broker) {
 async fn expect_report(orders: &Arc<dyn MessageSource>) {
     let outage = until_at_most(Duration::from_secs(90), async || orders.receive().await.err()).await;
     let outage = outage.expect("the outage is reported").to_string();
-    assert!(outage.contains("the coordinator of the group does not reply"), "{outage}");
+    assert!(outage.contains("the group coordinator is not responding"), "{outage}");
 }
 
 /// librdkafka ends no session during a rebalance. So only the commits show this outage, and the source has nothing new to commit.

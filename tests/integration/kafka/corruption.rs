@@ -46,7 +46,7 @@ async fn stop_at_damage(kafka: &Kafka, queue: &str) -> (Broker, Arc<dyn MessageS
         () = until("the log has the way to skip the batch", async || logs.count(&advice) > 0) => {}
     }
     assert!(logs.count("at offset 10") > 0, "{}", logs.text());
-    assert_eq!(logs.count("has deleted records") + logs.count("was truncated"), 0, "{}", logs.text());
+    assert_eq!(logs.count("deleted records") + logs.count("was truncated"), 0, "{}", logs.text());
     (broker, source)
 }
 

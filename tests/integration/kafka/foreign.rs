@@ -314,7 +314,7 @@ async fn a_record_whose_copies_do_not_fit_is_retried_in_memory_and_stays_in_its_
     small.await.unwrap();
     // Closing fails, too, if it meets the next try.
     for error in [large.await.unwrap_err()].into_iter().chain(source.close().await.err()) {
-        assert!(error.to_string().contains("`max.message.bytes` of the topic \"cramped.cramped."), "{error}");
+        assert!(error.to_string().contains("`max.message.bytes` on the topic \"cramped.cramped."), "{error}");
     }
     assert_eq!(bodies(&broker.browse("cramped.dlq", 9).await.unwrap()), ["small"]);
     assert!(broker.browse("cramped", 9).await.unwrap().iter().map(raw).eq([Raw::new(noise(5_000))]));

@@ -59,7 +59,7 @@ async fn invalid_extensions_end_the_start() {
         ("OAUTHBEARER", "a=b,s3cr3t", "`key=value,key=value`"),
         ("OAUTHBEARER", "a=", "`key=value,key=value`"),
         ("OAUTHBEARER", "a=s3cr3t%01", "printable ASCII"),
-        ("OAUTHBEARER", "a=b,a=s3cr3t", "each key once"),
+        ("OAUTHBEARER", "a=b,a=s3cr3t", "without duplicate keys"),
         ("PLAIN", "a=s3cr3t", "set `sasl.mechanism=OAUTHBEARER`"),
     ] {
         let parameters = format!("sasl.mechanism={mechanism}&sasl.oauthbearer.extensions={extensions}");
@@ -121,7 +121,7 @@ async fn work_with_quota(name: &str, refusal: Refusal) -> String {
 
     assert!(gate.logins().iter().any(|login| login.is_refused));
     assert_no_login(&logs.text());
-    for false_cause in ["password", "has deleted records"] {
+    for false_cause in ["password", "deleted records"] {
         assert!(!logs.text().contains(false_cause), "{}", logs.text());
     }
     logs.text()

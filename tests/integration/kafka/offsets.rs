@@ -241,7 +241,7 @@ async fn a_handler_ends_before_the_group_stops_waiting_for_its_member() {
         kafka.open(&settings).await.source(queue).await.unwrap()
     };
     let old = open("b").await;
-    assert_eq!(logs.count("`max.poll.interval.ms`; raise or remove"), 1);
+    assert_eq!(logs.count("raise or remove `max.poll.interval.ms`"), 1);
     let running = receive(&old).await.receipt;
     let new = open("a").await;
     assert_eq!(receive(&new).await.message.unsettled_deliveries(), 0);
@@ -277,7 +277,7 @@ async fn a_source_warns_while_an_open_transaction_holds_back_its_records() {
     producer.begin_transaction().unwrap();
     producer.send(FutureRecord::<str, _>::to(queue).partition(1).payload("0"), LIMIT).await.unwrap();
     let commit_after_warning = async {
-        until("the source warns", async || logs.count(r#"partitions [1] of "held-back" deliver no"#) == 1)
+        until("the source warns", async || logs.count(r#"[1] of topic "held-back" are not delivering"#) == 1)
             .await;
         producer.commit_transaction(LIMIT).unwrap();
     };

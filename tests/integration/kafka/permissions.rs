@@ -50,7 +50,7 @@ async fn the_permissions_of_the_table_suffice_and_cause_no_warning() {
     assert_eq!(viewer.stats("orders").await.unwrap().delayed, Some(1));
     assert_eq!(viewer.browse("orders", 9).await.unwrap().len(), 1);
     // The only warning is the caveat of a redrive.
-    assert_eq!(warnings(&logs).len(), logs.count("a redrive goes to the retry topic"), "{}", logs.text());
+    assert_eq!(warnings(&logs).len(), logs.count("go to this group's retry topic"), "{}", logs.text());
 
     user("remover", &["Delete topic *"]).await.delete_queue("orders").await.unwrap();
 }
@@ -201,5 +201,8 @@ async fn topics_for_copies_with_risky_settings_cause_warnings() {
     })
     .await;
     let count = |words| warnings(&logs).iter().filter(|line| line.contains(words)).count();
-    assert_eq!(["`max.message.bytes`", "delete retries", "deletes old dead letters"].map(count), [2, 1, 1]);
+    assert_eq!(
+        ["`max.message.bytes`", "delete pending retries", "delete old dead letters"].map(count),
+        [2, 1, 1]
+    );
 }

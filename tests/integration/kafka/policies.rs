@@ -58,7 +58,7 @@ async fn retry_and_dead_letter_topics_get_the_highest_limits_that_the_policy_all
         kafka.open("billing").await.create_queue(queue).await.unwrap();
         assert_eq!(limits(kafka, &format!("{queue}.billing.retry")).await, expected, "{queue}");
         assert_eq!(limits(kafka, &format!("{queue}.billing.dlq")).await[0], expected[0], "{queue}");
-        let fixes = ["lower `max.message.bytes`", "keep retry delays", "set a circuit breaker"];
+        let fixes = ["`max.message.bytes` by a fifth", "keep retry delays", "set a circuit breaker"];
         assert_eq!(fixes.map(|fix| logs.count(fix)), warnings, "{queue}: {}", logs.text());
     }
 }
@@ -112,5 +112,5 @@ async fn a_policy_that_lower_limits_do_not_satisfy_is_named_with_the_topic() {
     let error = capped().await.open("billing").await.create_queue("uncompacted").await.unwrap_err();
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, false));
     let text = error.to_string();
-    assert!(text.contains("policy refuses") && text.contains("\"uncompacted.billing.dlq\""), "{text}");
+    assert!(text.contains("policy rejected") && text.contains("\"uncompacted.billing.dlq\""), "{text}");
 }

@@ -133,10 +133,9 @@ async fn a_partition_that_stops_for_its_waiting_retries_says_so() {
             settled.unwrap();
         }
     };
-    let warned =
-        until("the source warns", async || logs.count(r#"partitions [0] of "ro-gaps" have stopped"#) > 0);
+    let warned = until("the source warns", async || logs.count(r#"[0] of topic "ro-gaps" are stalled"#) > 0);
     tokio::select! { () = settle => {} () = warned => {} }
-    assert!(logs.text().contains("allow the topic for retries"));
+    assert!(logs.text().contains("create the retry topic and grant access"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

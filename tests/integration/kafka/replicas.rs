@@ -28,7 +28,7 @@ async fn copies_get_the_replicas_of_their_topic_and_a_source_warns_of_too_few() 
     for (queue, fewer, single) in [("safe", 0, 0), ("mixed", 1, 0), ("single", 1, 1)] {
         broker.create_queue(queue).await.unwrap();
         broker.source(queue).await.unwrap().close().await.unwrap();
-        let warnings = (logs.count("has fewer replicas"), logs.count("has one replica"));
+        let warnings = (logs.count("has fewer replicas"), logs.count("has only one replica"));
         assert_eq!(warnings, (fewer, single), "{queue}: {}", logs.text());
     }
     for topic in ["safe.billing.retry", "safe.billing.dlq", "mixed.billing.retry"] {

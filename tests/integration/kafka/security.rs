@@ -75,7 +75,7 @@ async fn a_client_certificate_must_be_one_that_the_broker_accepts() {
 async fn a_port_that_expects_another_protocol_gets_a_hint() {
     let secured = Secured::shared().await;
     for (url, hint) in [
-        (secured.url("login", ROOT, "tls=true"), "check that this port has TLS"),
+        (secured.url("login", ROOT, "tls=true"), "check that this port uses TLS"),
         (secured.url("tls", ROOT, ""), "set `tls=true`"),
         (secured.url("login", "", ""), "kafka://user:password@host"),
     ] {
@@ -137,7 +137,7 @@ async fn a_failed_handshake_ends_the_start_only_if_the_broker_has_refused_it() {
     let url = secured.url("handshake", ROOT, "sasl.mechanism=SCRAM-SHA-512");
     assert_fails(open(&url).await, Unauthorized, "set `sasl.mechanism`");
     let url = format!("kafka://{ROOT}@{}?", secured.kafka.address());
-    assert_fails(open(&url).await, Unauthorized, "remove the login");
+    assert_fails(open(&url).await, Unauthorized, "remove the credentials");
 }
 
 /// Lets the broker refuse a running source, and then repairs its files. The listener, queue and group have one name.

@@ -122,7 +122,7 @@ async fn a_member_adapts_to_commits_that_take_five_seconds() {
     let (broker, source, gate) = open("crawling", "group.protocol=classic", 1).await;
     gate.delay_commits(Duration::from_secs(5));
     ack_numbers(&source, [0]).await;
-    until("the member adapts", async || logs.count("with a longer timeout") > 0).await;
+    until("the member adapts", async || logs.count("with a longer request timeout") > 0).await;
     broker.publish("crawling", "1").await.unwrap();
     until("the record arrives", async || ack_after_outage(&source).await == "1").await;
     until("a commit succeeds", async || source.release().await.is_ok()).await;

@@ -27,7 +27,7 @@ async fn a_source_ends_when_another_process_takes_its_id() {
     assert_fails(
         bounded("the old source ends", ended).await,
         ErrorKind::Refused,
-        "give each process its own",
+        "give each process a unique one",
     );
     broker.publish(queue, "0").await.unwrap();
     assert_eq!(receive(&new).await.message.body(), "0");
@@ -43,7 +43,7 @@ async fn a_source_waits_for_an_id_that_is_taken_with_the_new_protocol() {
     let parameters = "occupied&group.protocol=consumer&group.instance.id=one";
     let old = kafka.open(parameters).await.source(queue).await.unwrap();
     let hand_over = async {
-        until("the wait is logged", async || logs.count("another member has this") > 0).await;
+        until("the wait is logged", async || logs.count("another group member has the same") > 0).await;
         broker.publish(queue, "0").await.unwrap();
         ack_numbers(&old, [0]).await;
         old.close().await.unwrap();

@@ -128,7 +128,10 @@ impl Committer {
         if let Err(error) = &result {
             let (group, error) = (&shared.first.group, Chain(error));
             if warn_at.is_some_and(|at| at <= now) {
-                tracing::warn!(target: LOG, group, error = %Escaped(&error), "cannot commit; a restart would repeat records");
+                tracing::warn!(
+                    target: LOG, group, error = %Escaped(&error),
+                    "failed to commit offsets, so a restart would redeliver finished records; retrying"
+                );
             } else {
                 tracing::debug!(target: LOG, group, error = %Escaped(&error), "cannot commit; trying again");
             }
@@ -168,7 +171,8 @@ impl Committer {
 
     fn shorten(&mut self, refused: usize) {
         if self.limit == LONGEST_TEXT {
-            let text = "a restart may repeat finished records; set `offset.metadata.max.bytes` of the brokers to 4096";
+            let text = "the broker rejected the commit metadata as too large, so a restart may redeliver \
+                finished records; set `offset.metadata.max.bytes` to 4096 on the brokers";
             tracing::warn!(target: LOG, "{}", Escaped(&text));
         }
         // Another coordinator can have a lower limit.

@@ -36,8 +36,8 @@ pub(super) fn run(consumer: &Consumer, ended: &CancellationToken) {
         if is_expired && !was_expired {
             tracing::warn!(
                 target: LOG, group = %Escaped(&shared.first.group),
-                "the coordinator has not replied for a whole session; cancelling the handlers, because other members may \
-                 get their partitions"
+                "the group coordinator did not respond within the session timeout; cancelling the running \
+                 handlers, because their partitions may be reassigned to other members"
             );
         }
         pause(TICK, ended);

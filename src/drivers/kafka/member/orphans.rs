@@ -54,7 +54,10 @@ impl Orphans {
         self.has_found = !is_confirmed && !found.is_empty();
         self.search_at = Some(after(SystemClock.now(), if self.has_found { GRACE } else { interval }));
         for (topic, count) in found.into_iter().filter(|_| is_confirmed) {
-            tracing::info!(target: LOG, topic, "a partition seems to have no owner; joining the group again");
+            tracing::info!(
+                target: LOG, topic,
+                "a partition appears to be unassigned; rejoining the consumer group to trigger a rebalance"
+            );
             self.remedied.insert(topic, count);
         }
         is_confirmed

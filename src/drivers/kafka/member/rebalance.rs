@@ -173,7 +173,8 @@ impl Group {
             _ => Ok(()),
         };
         if let Err(error) = persist(&self.stop, commit) {
-            let text = "partitions move without a last commit, so some records will be handled again";
+            let text = "failed to commit offsets before a rebalance revoked these partitions, so some \
+                records will be redelivered";
             tracing::warn!(target: LOG, partitions = ?moved, error = %Escaped(Chain(&error)), "{}", Escaped(&text));
         }
         *lock(&self.shared.revoking_since) = None;
@@ -201,8 +202,8 @@ impl Group {
         let end = after(SystemClock.now(), limit);
         while run() && !consumer.assignment_lost() && !self.stop.is_cancelled() {
             if end <= SystemClock.now() {
-                let text =
-                    "partitions move while handlers run, so their records repeat; raise `revoke_timeout_ms`";
+                let text = "a rebalance revoked these partitions before their handlers finished, so those \
+                    records will be redelivered; raise `revoke_timeout_ms`";
                 return tracing::warn!(target: LOG, partitions = ?moved, "{}", Escaped(&text));
             }
             std::thread::park_timeout(TICK / 20);

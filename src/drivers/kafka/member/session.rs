@@ -78,7 +78,8 @@ pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &Cancellat
                 request_timeout = clients.cluster.options.longest_request_timeout();
                 tracing::warn!(
                     target: LOG, group = %Escaped(&shared.first.group), ?request_timeout,
-                    "commits time out; joining the group again with a longer timeout; to start with it, set `socket.timeout.ms`"
+                    "offset commits are timing out; rejoining the group with a longer request timeout; to \
+                     use that timeout from the start, set `socket.timeout.ms`"
                 );
             }
             Err(End::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
@@ -331,7 +332,11 @@ impl Session<'_> {
         if let Some((topic, partitions, error)) = failure {
             let error = Chain(&error);
             if warn_at.is_some_and(|at| at <= now) {
-                tracing::warn!(target: LOG, topic, ?partitions, error = %Escaped(&error), "partitions wait, because their offsets cannot be read");
+                tracing::warn!(
+                    target: LOG, topic, ?partitions, error = %Escaped(&error),
+                    "failed to read the committed offsets, so these partitions are not being consumed yet; \
+                     retrying"
+                );
             } else {
                 tracing::debug!(target: LOG, topic, ?partitions, error = %Escaped(&error), "cannot read offsets; trying again");
             }
@@ -362,7 +367,10 @@ impl Session<'_> {
             // The review reports it if no other broker answers.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
-                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "a request failed")
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "a consumer group request failed"
+                )
             }
             _ => self.shared.fail(error),
         }
@@ -379,7 +387,8 @@ impl Session<'_> {
         if self.shared.failure().is_none() {
             tracing::warn!(
                 target: LOG, group = self.shared.first.group,
-                "another member has this `group.instance.id`; waiting for the end of its session, in case it has crashed"
+                "another group member has the same `group.instance.id`; waiting for its session to expire, \
+                 in case it has crashed"
             );
         }
         refusal.with_transient(true)
