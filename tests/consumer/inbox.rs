@@ -71,7 +71,7 @@ fn a_key_depends_on_the_name_the_queue_and_the_id_alone() {
 #[test]
 fn a_key_that_would_skip_new_messages_or_no_duplicate_is_refused() {
     let refusals = [
-        (INBOX.message_key("orders", &Message::new("").with_id("")), "has set no id"),
+        (INBOX.message_key("orders", &Message::new("").with_id("")), "published without an id"),
         (INBOX.key(&Context::for_request("http")), "custom_key"),
         (INBOX.custom_key("orders", ""), "is empty"),
         (INBOX.retention(Duration::ZERO).custom_key("orders", 7), "the retention is 0"),

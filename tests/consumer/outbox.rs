@@ -168,11 +168,11 @@ async fn messages_that_cannot_be_published_cause_a_warning_every_30_s_and_then_l
     let (_guard, relay) = (log_to(logs.clone()), Relay::to("memory"));
     (0..10).for_each(|_| relay.store("parcels", "lamp"));
     relay.clock.advance(Duration::from_secs(29)).await;
-    assert_eq!(logs.count("WARN message=a message could not be published"), 1, "{}", logs.text());
+    assert_eq!(logs.count("WARN message=failed to publish a message from the outbox"), 1, "{}", logs.text());
     relay.clock.advance(MINUTE).await;
-    assert!((2..=3).contains(&logs.count("stays in the outbox")), "{}", logs.text());
+    assert!((2..=3).contains(&logs.count("stays there and will be retried")), "{}", logs.text());
     relay.clock.advance(20 * MINUTE).await;
-    assert_eq!(logs.count("stays in the outbox"), 7);
+    assert_eq!(logs.count("stays there and will be retried"), 7);
     // Its retries have no limit, so the first line names no number.
     assert_eq!((logs.count("the consumer has started"), logs.count("retries=")), (1, 0), "{}", logs.text());
 }
@@ -229,7 +229,7 @@ async fn only_a_final_refusal_is_dead_lettered_and_can_be_redriven() {
         .collect::<Vec<_>>()
         .join("\n");
     assert!(
-        causes.contains("`Outbox::row`") && causes.contains("no queue for the key \"order.created\""),
+        causes.contains("`Outbox::row`") && causes.contains("for the routing key \"order.created\""),
         "{causes}"
     );
     assert_eq!(bodies(&billing), ["order.paid"]);

@@ -121,7 +121,7 @@ async fn a_shorter_pause_does_not_end_a_longer_one_and_an_absurd_one_lasts_a_day
     assert_eq!(limit.pause(secs(1)).await.unwrap(), secs(50));
     assert_eq!(logs.count("WARN"), 0);
     assert_eq!(limit.pause(Duration::MAX).await.unwrap(), DAY);
-    assert_eq!(logs.count("WARN message=the pause of the shared limit is shortened to 24 hours"), 1);
+    assert_eq!(logs.count("WARN message=the requested pause exceeds the maximum"), 1);
     api.clock.advance(DAY).await;
     assert_eq!(limit.paused_for().await.unwrap(), None);
 }
@@ -303,7 +303,7 @@ async fn a_service_that_gets_no_call_beside_a_faster_one_reports_a_stall_within_
 
         assert_eq!(stall(&slow).reason, StallReason::SharedLimit);
         assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
-        assert_eq!(logs.count("has a higher rate, one call every 20.8ms"), 1, "{}", logs.text());
+        assert_eq!(logs.count("at a higher rate (one call every 20.8ms)"), 1, "{}", logs.text());
     }
 }
 
@@ -343,5 +343,5 @@ async fn acquire_warns_about_a_faster_service_that_takes_all_calls() {
     api.clock.advance(secs(1)).await;
     let slow = api.limit("api", 2, secs(1)).await;
     drive(&api.clock, async move { slow.acquire().await }).await.unwrap();
-    assert_eq!(logs.count("WARN message=`acquire` makes no progress: another user"), 5, "{}", logs.text());
+    assert_eq!(logs.count("WARN message=`acquire` is stalled: another client"), 5, "{}", logs.text());
 }

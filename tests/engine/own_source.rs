@@ -111,28 +111,23 @@ async fn the_conformance_suite_finds_and_explains_each_fault() {
     const POSTPONED: &str = "a_postponed_message_returns_after_its_delay_as_the_same_attempt";
     const DEAD: &str = "a_dead_letter_has_its_message_and_its_cause";
     for (fault, case, rule, finding) in [
-        (Fault::DeletesPostponed, POSTPONED, "`Nack::RequeueAfter`", "receiving takes longer"),
+        (Fault::DeletesPostponed, POSTPONED, "`Nack::RequeueAfter`", "receiving timed out"),
         (Fault::CountsPostponed, POSTPONED, "unchanged", "the attempt has changed"),
         (Fault::IgnoresDelays, POSTPONED, "`Nack::delay`", "early"),
         (Fault::IgnoresDelays, "a_delayed_retry_returns_after_its_delay", "`Nack::delay`", "early"),
         (Fault::KeepsAttempt, "a_retry_is_the_next_attempt", "`Message::with_attempt`", "wrong attempt"),
-        (Fault::KeepsOnlyBody, "id_and_properties_arrive", "restore the id", "another message"),
+        (Fault::KeepsOnlyBody, "id_and_properties_arrive", "restore the id", "wrong message"),
         (
             Fault::DeletesRequeued,
             "a_requeued_message_returns_as_the_same_attempt",
             "`Nack::RequeueNow`",
-            "takes longer",
+            "timed out",
         ),
         (Fault::DeletesDeadLetters, DEAD, "must store", "0 dead letters"),
         (Fault::ForgetsCause, DEAD, "`DeadLetter::write_to`", "record"),
-        (Fault::IgnoresAcks, "an_acked_message_never_returns", "`ack` must delete", "another message"),
+        (Fault::IgnoresAcks, "an_acked_message_never_returns", "`ack` must delete", "wrong message"),
         (Fault::HidesErrors, "a_delivery_that_arrived_again_is_stale", "`Stale`", "succeeded"),
-        (
-            Fault::DeletesAtReceive,
-            "a_lost_connection_loses_no_message",
-            "until it is settled",
-            "takes longer",
-        ),
+        (Fault::DeletesAtReceive, "a_lost_connection_loses_no_message", "until it is settled", "timed out"),
         (Fault::DeclaresLease, "extending_a_lease_keeps_the_message", "`extend`", "`MessageSource::extend`"),
     ] {
         let run = FAULT.scope(fault, windlass::conformance::run::<FaultySource>(case));

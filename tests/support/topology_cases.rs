@@ -234,7 +234,7 @@ async fn a_conflict_with_an_exchange_names_both_values() {
             r#"`alternate-exchange` is not set on the broker, but "b""#,
         ),
     ] {
-        let text = format!("{spec} exists with other settings: {part}");
+        let text = format!("{spec} already exists with different settings: {part}");
         assert_fails(broker.declare(&Topology::new().exchange(spec)).await, ErrorKind::Refused, &text);
     }
     broker.declare(&Topology::new().exchange(existing.argument("team", "shop"))).await.unwrap();
@@ -254,7 +254,7 @@ async fn a_conflict_with_a_queue_names_both_values() {
         ),
         (existing.auto_delete(true), "`auto_delete` is false on the broker, but true"),
     ] {
-        let text = format!("{spec} exists with other settings: {part}");
+        let text = format!("{spec} already exists with different settings: {part}");
         assert_fails(broker.declare(&Topology::new().queue(spec)).await, ErrorKind::Refused, &text);
     }
     let equivalent =

@@ -260,7 +260,9 @@ pub(super) fn disconnected(reason: &str) -> Error {
     } else {
         ""
     };
-    Error::new(ErrorKind::Disconnected, "connect").with_message(format!("{reason}{hint}"))
+    Error::new(ErrorKind::Disconnected, "connect")
+        .with_message(format!("{reason}{hint}"))
+        .with_unreachable(hint.is_empty())
 }
 
 #[cfg(test)]

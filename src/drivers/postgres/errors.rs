@@ -147,17 +147,8 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
         return classified.with_message(text);
     }
     let text = match operation {
-        _ if text.contains("function subscribers") || text.contains("function remove_expired") => {
-            format!(
-                "{text}; this operation requires \
-                 `GRANT EXECUTE ON FUNCTION windlass.subscribers, windlass.remove_expired`"
-            )
-        }
-        _ if ["promote", "noted_since"].iter().any(|name| text.ends_with(&format!("function {name}"))) => {
-            format!(
-                "{text}; keyed queues require \
-                 `GRANT EXECUTE ON FUNCTION windlass.promote, windlass.noted_since`"
-            )
+        _ if text.starts_with("permission denied for function") => {
+            format!("{text}; windlass requires `GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA windlass`")
         }
         "migrate" => {
             format!(

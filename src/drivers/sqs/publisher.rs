@@ -88,15 +88,12 @@ impl Publisher {
         if delay > LONGEST_DELAY {
             return refused(
                 ErrorKind::Invalid,
-                "SQS can delay a message by at most 15 minutes; use a shorter delay, or publish the \
-                 message later",
+                "SQS cannot delay a message by more than 15 minutes; use a shorter delay, or publish \
+                 the message later",
             );
         }
         if !delay.is_zero() && is_fifo {
-            return refused(
-                ErrorKind::Unsupported,
-                "SQS does not support per-message delays on a FIFO queue",
-            );
+            return refused(ErrorKind::Unsupported, "SQS FIFO queues do not support per-message delays");
         }
         let (is_dead, delay) = (is_dead_letter_queue(queue), Some(delay).filter(|delay| !delay.is_zero()));
         if message.is_copy() && message.metadata::<Properties>().is_some() {

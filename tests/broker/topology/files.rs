@@ -61,7 +61,7 @@ fn a_mistake_in_a_file_is_named() {
         ("queues = [{ name = 'q', durable = 'yes' }]", "expected a boolean"),
         (
             "queues = [{ name = 'q', type = 'quorum', arguments = { x-queue-type = 'classic' } }]",
-            "differ; remove one",
+            "have different values for queue",
         ),
         ("exchanges = [{ name = 'e' }]", "missing field `type`"),
         ("exchanges = [{ name = 'e', kind = 'topic' }]", "unknown field `kind`"),

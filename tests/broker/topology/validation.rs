@@ -37,14 +37,14 @@ async fn an_invalid_queue_is_refused_before_anything_is_declared() {
         HeaderValue::List(vec![Headers::from_iter([("inner", HeaderValue::F32(f32::INFINITY))]).into()]);
     for (spec, part) in [
         (QueueSpec::new(""), "`QueueSpec::temporary`"),
-        (QueueSpec::temporary(""), "needs a name"),
+        (QueueSpec::temporary(""), "has an empty name"),
         (QueueSpec::new("amq.q"), "reserves"),
         (QueueSpec::temporary("amq"), "reserves"),
         (QueueSpec::new("ä".repeat(51)), "102 bytes"),
         (QueueSpec::quorum("q").durable(false), "use a classic queue"),
         (QueueSpec::quorum("q").auto_delete(true), "use a classic queue"),
         (QueueSpec::exclusive("q").durable(true).argument("x-queue-type", "quorum"), "use a classic queue"),
-        (QueueSpec::new("q").argument("outer", nested), r#"a finite number for "inner""#),
+        (QueueSpec::new("q").argument("outer", nested), r#"infinite value in the argument "inner""#),
         (QueueSpec::quorum("audit"), r#"queue "audit" appears twice"#),
     ] {
         assert_invalid(valid().queue(spec), part).await;
@@ -54,7 +54,7 @@ async fn an_invalid_queue_is_refused_before_anything_is_declared() {
 #[tokio::test]
 async fn an_invalid_binding_is_refused_before_anything_is_declared() {
     for (spec, part) in [
-        (BindingSpec::queue("audit", "", "audit"), "uses the default exchange"),
+        (BindingSpec::queue("audit", "", "audit"), "the default exchange cannot have bindings"),
         (BindingSpec::queue("", "events", ""), "name"),
         (BindingSpec::exchange("", "events", ""), "name"),
         (BindingSpec::queue("audit", "events", "k".repeat(256)), "a binding key of 256 bytes"),

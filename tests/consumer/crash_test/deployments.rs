@@ -200,7 +200,7 @@ async fn state_that_a_timeout_leaves_in_the_process_is_found() {
         };
         QueueConsumer::new(broker.source("orders").await?, handler).timeout(secs(30)).start()
     });
-    assert_found(check_total(test).await, "stands still");
+    assert_found(check_total(test).await, "stalls");
 }
 
 #[tokio::test]
@@ -214,5 +214,5 @@ async fn a_cancelled_call_that_undoes_the_work_of_its_successor_is_found() {
         database.execute(|tables| tables.inbox.remove(id).then(|| tables.add("total", -amount))).await;
         Err(HandlerError::failed("cancelled"))
     });
-    assert_found(check_total(test).await, "is cut off");
+    assert_found(check_total(test).await, "loses its connection");
 }

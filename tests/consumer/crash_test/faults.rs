@@ -118,7 +118,7 @@ async fn a_call_continues_after_its_lease_has_ended() {
         Ok(())
     });
     let result = test.try_check(async |database, _| assert_eq!(database.read().await.inbox.len(), 4)).await;
-    let lease = "The lease ends at the point \"after the commit\" in the call for message 1 of \"orders\". A second instance \
+    let lease = "The lease expires at the point \"after the commit\" in the call for message 1 of \"orders\". A second instance \
                  gets the message, and the first call continues later.";
     assert_faults(result, &[lease]);
 }

@@ -174,7 +174,7 @@ async fn a_message_without_a_consumer_fails_the_run() {
 #[tokio::test]
 async fn a_run_that_never_ends_names_what_it_waits_for() {
     let test = handled_by(async |_, _, _| pending().await).timeout(SHORT);
-    assert_cause(check_total(test).await, r#"It waits for the call for message 1 of "orders"."#);
+    assert_cause(check_total(test).await, r#"It is waiting for the call for message 1 of "orders"."#);
     let test = handled_by(async |_, _, _| {
         loop {
             point("again").await;
@@ -211,7 +211,7 @@ async fn mistakes_in_the_test_are_failures_with_their_fix() {
     );
     let no_setup = CrashTest::new(async || panic!("no database"), start).publish("orders", "1");
     assert_cause(check_total(no_setup).await, "The setup has failed: no database");
-    assert_cause(check_total(handled_by(add_once).replay("7")).await, "describes no run");
+    assert_cause(check_total(handled_by(add_once).replay("7")).await, "is invalid");
     let result = handled_by(add_once).try_check(async |_, queues| drop(queues.messages("mails"))).await;
     assert_cause(result, "CrashTest::queue");
 }

@@ -90,7 +90,7 @@ async fn a_slow_fetch_does_not_hide_a_message_that_returns() {
         (dead_letters, "a_dead_letter_never_returns"),
         (extensions, "extending_a_lease_keeps_the_message"),
     ] {
-        expect_found(fault, "another message was received", &[case]).await;
+        expect_found(fault, "the wrong message was received", &[case]).await;
     }
 }
 
@@ -110,7 +110,7 @@ async fn a_fetch_of_too_many_messages_is_found() {
 
 #[tokio::test(start_paused = true)]
 async fn acks_that_never_recover_are_found() {
-    expect_found(Fault::NeverAcksAfterCut, "no ack succeeds", &["a_lost_connection_loses_no_message"]).await;
+    expect_found(Fault::NeverAcksAfterCut, "no ack succeeded", &["a_lost_connection_loses_no_message"]).await;
 }
 
 /// Runs a case as `cargo test` does, with captured output. Returns the text on stderr.
@@ -126,9 +126,15 @@ fn report_of(module: &str, case: &str) -> String {
 fn a_case_that_does_not_apply_says_so() {
     let (plain, leased) = ("memory", "memory_with_leases");
     for (case, skipped_in, extent, reason, runs_in) in [
-        ("a_message_returns_when_its_lease_ends", plain, "skipped", "no leases", leased),
-        ("a_delivery_is_stale_after_its_lease_and_arrives_again", plain, "skipped", "no leases", leased),
-        ("extending_a_lease_keeps_the_message", plain, "partly skipped", "no leases", leased),
+        ("a_message_returns_when_its_lease_ends", plain, "skipped", "does not use leases", leased),
+        (
+            "a_delivery_is_stale_after_its_lease_and_arrives_again",
+            plain,
+            "skipped",
+            "does not use leases",
+            leased,
+        ),
+        ("extending_a_lease_keeps_the_message", plain, "partly skipped", "does not use leases", leased),
         ("a_stale_ack_deletes_nothing", leased, "skipped", "its connection", plain),
         (STALE[0], leased, "skipped", "`end_leases`", "findings::without_a_fault"),
     ] {

@@ -30,7 +30,7 @@ async fn failing_messages_hold_up_no_others_during_an_alarm() {
     let source = broker.source("backlog").await.unwrap();
     source.ack(receive(&source).await.receipt).await.unwrap();
     node.memory_alarm(true).await;
-    until("the alarm is reported", async || count("the broker accepts no messages") == 1).await;
+    until("the alarm is reported", async || count("the broker has blocked publishing") == 1).await;
 
     for id in 1..30 {
         let delivery = receive(&source).await;
@@ -55,7 +55,7 @@ async fn failing_messages_hold_up_no_others_during_an_alarm() {
     let refused = broker.publish("backlog.dlq", "{}").await;
     assert!(assert_fails(refused, ErrorKind::Refused, "alarm").is_transient());
     node.memory_alarm(false).await;
-    until("its end is reported", async || count("the broker accepts messages again") == 1).await;
+    until("its end is reported", async || count("the broker has unblocked publishing") == 1).await;
     broker.publish("backlog.dlq", "{}").await.unwrap();
 }
 

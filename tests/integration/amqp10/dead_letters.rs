@@ -142,6 +142,6 @@ async fn a_body_that_quotes_the_annotation_of_a_dead_letter_is_unchanged() {
 async fn limits_in_the_url_are_refused_with_the_fix() {
     let uri = format!("{}?dead_letter_max_messages=5", crate::support::rabbit::Node::shared().await.uri());
     for url in [crate::url(&uri), uri] {
-        assert_fails(windlass::open(&url).await, ErrorKind::Invalid, "the module `admin`");
+        assert_fails(windlass::open(&url).await, ErrorKind::Invalid, "`admin::Deployment`");
     }
 }

@@ -93,7 +93,7 @@ async fn retries_wait_in_the_broker_and_dead_letters_outlive_the_queue() {
         let record = DeadLetter::of(&receive(&letters).await.message).unwrap();
         assert_eq!((&*record.queue, record.attempts), (source.queue_name(), 4));
     }
-    assert!(!logs.text().contains("retries wait in this process"), "{}", logs.text());
+    assert!(!logs.text().contains("retries are waiting in this process"), "{}", logs.text());
 }
 
 #[tokio::test]

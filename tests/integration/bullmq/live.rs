@@ -26,7 +26,7 @@ async fn emptying_keeps_schedulers_and_promoting_wakes_node(
     .await;
     let repair = Plan::empty_queue(&broker, "orders", &Default::default()).await.unwrap();
     assert!(repair.caveats()[0].contains("job scheduler"), "{:?}", repair.caveats());
-    assert!(repair.caveats()[1].contains("a parent no longer waits"), "{:?}", repair.caveats());
+    assert!(repair.caveats()[1].contains("its parent job will stop waiting"), "{:?}", repair.caveats());
     assert_eq!(repair.run().await.unwrap(), 3);
     let left =
         "await kept.queue.add('again', {}, { deduplication: { id: 'key' }, delay: 3600000, jobId: 'again' });

@@ -201,7 +201,7 @@ async fn lose_majority(logs: &Logs, load: Load) -> String {
     let (site, mut drill) = Site::start(logs, load).await;
     drill.stops(async { (1..3).for_each(|number| site.node(number).server.kill()) }).await;
     if load == Load::Busy {
-        drill.refuses("servers run").await;
+        drill.refuses("servers are running").await;
     }
     site.restart(&[1, 2]).await;
     drill.finish().await
@@ -220,7 +220,7 @@ async fn lose_hub(logs: &Logs) -> String {
     let both = HubAndLeaf::start().await;
     let mut drill = Drill::start(&format!("{}?domain=hub&{LEASE}", both.leaf.url()), logs, Load::Busy).await;
     drill.stops(async { both.hub.server.kill() }).await;
-    drill.refuses("out of reach").await;
+    drill.refuses("disabled or unreachable").await;
     both.hub.server.restart().await;
     both.until_linked().await;
     drill.finish().await

@@ -40,7 +40,10 @@ async fn the_start_waits_for_the_broker_and_an_unreachable_advertised_address_is
         tokio::spawn(Connector::new(Settings::new(url)).connect())
     });
     let error = limited.await.unwrap().unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("check that the broker runs"), "{error:?}");
+    assert!(
+        error.is_transient() && error.to_string().contains("check that the broker is running"),
+        "{error:?}"
+    );
 
     secured.kafka.create_topic("late", 1, &[]).await;
     let port = secured.direct_port("late");

@@ -289,7 +289,7 @@ async fn streams_of_other_programs_and_long_names_are_refused() {
     broker.publish_to("FOREIGN", "foreign.paid", "{}").await.unwrap();
     plain.add_stream("logs=topic", json!({})).await;
     assert_error(broker.subscribe("logs").await, ErrorKind::Unsupported, "not created by `subscribe`");
-    assert_error(broker.subscribe(&"*".repeat(84)).await, ErrorKind::Invalid, "shorten the name");
+    assert_error(broker.subscribe(&"*".repeat(84)).await, ErrorKind::Invalid, "shorten the queue name");
     assert_eq!((consumers(&plain, "FOREIGN").await, consumers(&plain, "logs=topic").await), (0, 0));
 }
 

@@ -109,7 +109,11 @@ async fn a_silent_connection_is_reported_and_replaced() {
     assert!(matches!(next().await, ConnectionEvent::Connected { .. }));
 
     proxy.swallow(Direction::ToClient, true);
-    assert_error(broker.publish("orders", "unconfirmed").await, ErrorKind::Unconfirmed, "did not answer");
+    assert_error(
+        broker.publish("orders", "unconfirmed").await,
+        ErrorKind::Unconfirmed,
+        "timed out waiting for the broker",
+    );
     assert!(next().await.to_string().contains("did not respond to a ping"));
     proxy.swallow(Direction::ToClient, false);
     until("publishing works", async || broker.publish("orders", "confirmed").await.is_ok()).await;

@@ -30,7 +30,7 @@ async fn the_first_host_that_answers_is_used() {
     let (nats, closed) = (Nats::start().await, Ports::claim().unwrap());
     let url = format!("nats://127.0.0.1:{}", closed.plain);
     let error = windlass::open(&format!("{url}?startup_timeout_ms=100")).await.unwrap_err();
-    assert!(error.to_string().contains("check that the broker runs"), "{error}");
+    assert!(error.to_string().contains("check that the broker is running"), "{error}");
     for second in [nats.address(), nats.url()] {
         assert_works(&windlass::open(&format!("{url},{second}")).await.unwrap(), "orders").await;
     }
@@ -116,7 +116,7 @@ async fn the_largest_message_is_that_of_the_account() {
     let nats = Nats::with_config(&format!("accounts {{ A {{ {account} }} }}\nno_auth_user: a"), &[]).await;
     let broker = nats.broker().await;
     broker.create_queue("orders").await.unwrap();
-    assert_error(broker.publish("orders", vec![0; 10_000]).await, ErrorKind::Refused, "at most 10000");
+    assert_error(broker.publish("orders", vec![0; 10_000]).await, ErrorKind::Refused, "the limit of 10000");
     nats.plain().await.publish("windlass.orders", vec![0; 10_000]).await;
     dead_letter_next(&broker.source("orders").await.unwrap()).await;
     assert_eq!(broker.browse("orders.dlq", 5).await.unwrap()[0].body().len(), 10_000);

@@ -225,3 +225,15 @@ async fn a_publisher_that_may_not_delete_expired_keys_warns() {
     }
     assert_eq!(logs.count("GRANT EXECUTE"), 1, "{}", logs.text());
 }
+
+#[tokio::test]
+async fn a_missing_privilege_on_a_function_names_its_grant() {
+    let (user, url) = new_database("uncalled").await;
+    let grants =
+        "GRANT USAGE ON SCHEMA windlass TO uncalled; GRANT ALL ON ALL TABLES IN SCHEMA windlass TO uncalled;
+        REVOKE EXECUTE ON FUNCTION windlass.publish_once FROM PUBLIC";
+    migrate(&url).await.batch_execute(grants).await.unwrap();
+    let broker = windlass::open(&user).await.unwrap();
+    let error = publish(&broker, "1").await.unwrap_err();
+    assert!(error.to_string().contains("`GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA windlass`"), "{error}");
+}

@@ -35,6 +35,7 @@ async fn a_start_at_the_connection_limit_names_it_and_waits_for_a_free_connectio
         let text = format!("{error:?}");
         assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Disconnected, true), "{text}");
         assert!(text.contains("connection limit (1) is reached; raise"), "{text}");
+        assert!(!text.contains("check that the broker is running"), "{text}");
         assert!(!text.contains("password") && !text.contains(user), "{text}");
 
         let warnings = logs.count("connection limit");

@@ -132,7 +132,7 @@ async fn deploys_count_no_crash_and_keep_the_order() {
         source.close().await.unwrap();
         until_ready(&broker, "classic-deploys", 20).await;
     }
-    assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
+    assert_eq!(logs.count("possible poison message"), 0, "{}", logs.text());
     assert_eq!(logs.count("will redeliver the unsettled messages"), 0, "{}", logs.text());
     assert!(broker.stats("classic-deploys.wait.redelivered").await.is_err());
 }
@@ -166,7 +166,7 @@ async fn rolling_deploys_of_a_single_active_consumer_suspect_no_message() {
         std::mem::replace(&mut active, next).stop().await;
     }
     active.stop().await;
-    assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
+    assert_eq!(logs.count("possible poison message"), 0, "{}", logs.text());
 }
 
 /// After many lost connections, a copy with a new id replaces the message.
@@ -188,7 +188,7 @@ async fn the_copy_of_a_running_message_without_an_id_gets_no_second_worker() {
     assert_eq!(bounded("the handler starts", starts.recv()).await.unwrap(), "hang");
     for round in 0..60 {
         // A cut between the copy and the ack would leave two messages.
-        if logs.count("move to the end of the queue") == 0 {
+        if logs.count("moved to the end of the queue") == 0 {
             proxy.cut().await;
         }
         let healthy = round.to_string();
@@ -201,5 +201,5 @@ async fn the_copy_of_a_running_message_without_an_id_gets_no_second_worker() {
             }
         }
     }
-    assert_eq!(logs.count("move to the end of the queue"), 1, "{}", logs.text());
+    assert_eq!(logs.count("moved to the end of the queue"), 1, "{}", logs.text());
 }

@@ -91,7 +91,7 @@ async fn a_short_outage_loses_nothing_and_a_long_one_leaves_no_key() {
     })
     .await;
     proxy.refuse(false).await;
-    until("both queues exist again", async || logs.count("created the exclusive queue again") == 2).await;
+    until("both queues exist again", async || logs.count("recreated the exclusive queue") == 2).await;
     other.publish("orders", "desk").await.unwrap();
     other.broadcast("news", "desk").await.unwrap();
     for source in &sources {

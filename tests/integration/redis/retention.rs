@@ -126,7 +126,7 @@ async fn a_failed_trim_fails_no_settlement() {
     run::<()>(&redis, "RPUSH {orders}.dlq.trim wrong-type").await;
     let broker = limited(&server, "messages=1").await;
     let source = broker.source("orders").await.unwrap();
-    until("it warns", async || logs.count("cannot apply the limits") == 1).await;
+    until("it warns", async || logs.count("failed to delete the dead letters") == 1).await;
     for body in ["a", "b"] {
         broker.publish("orders", body).await.unwrap();
         source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();

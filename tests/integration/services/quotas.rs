@@ -176,7 +176,7 @@ async fn a_service_that_gets_no_call_beside_a_faster_one_names_the_cause(url: &s
         never = use_fast => never,
         detail = first_stall => detail,
     };
-    assert!(detail.contains(r#"shared limit "api" has a higher rate, one call every 20.8ms"#), "{detail}");
+    assert!(detail.contains(r#"shared limit "api" at a higher rate (one call every 20.8ms)"#), "{detail}");
 }
 
 on_databases!(

@@ -49,7 +49,7 @@ async fn a_second_stop_warns_if_the_queue_delays_requeues() {
         fill(&broker, &queue, 60).await;
         for (held, warnings) in [(40, 0), (5, 1)] {
             hold_and_stop(&broker, &queue, held).await;
-            assert_eq!(logs.count("from an earlier stop"), warnings, "{scheme}: {}", logs.text());
+            assert_eq!(logs.count("an earlier shutdown requeued"), warnings, "{scheme}: {}", logs.text());
         }
     }
 }
@@ -78,7 +78,7 @@ async fn a_stop_warns_if_another_consumer_takes_its_messages() {
     let _other = other.await.unwrap();
     source.release_with(receipts).await.unwrap();
     source.close().await.unwrap();
-    assert!(logs.count("another consumer takes them") > 0, "{}", logs.text());
+    assert!(logs.count("another consumer is receiving them") > 0, "{}", logs.text());
     raw.close().await;
     until("all messages return", async || broker.stats("taken").await.unwrap().ready == 300).await;
 }

@@ -96,5 +96,5 @@ async fn a_delay_of_more_than_15_minutes_is_refused() {
     let broker = broker(shared_server().await);
     let queue = new_queue(&broker, "delayed").await;
     let error = broker.publish_after(&queue, "{}", Duration::from_secs(901)).await.unwrap_err();
-    assert!(error.to_string().contains("at most 15 minutes"), "{error}");
+    assert!(error.to_string().contains("more than 15 minutes"), "{error}");
 }
