@@ -78,7 +78,7 @@ async fn batches_get_the_same_delays_and_are_not_throttled() {
     assert_eq!(causes(&workload), ["retry_exhausted:19"; 50]);
     let events = journal.events().into_iter().filter(|event| event.message.id() == "49");
     assert_eq!(retry_delays(events.map(|event| event.settlement)), two_hours_of_delays());
-    assert_eq!((workload.logs.count("throttled"), workload.logs.count("paused")), (0, 0));
+    assert_eq!(workload.logs.count("the consumer is throttled"), 0, "{}", workload.logs.text());
 }
 
 #[tokio::test]

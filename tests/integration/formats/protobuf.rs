@@ -115,8 +115,8 @@ async fn indexes_that_clients_use_for_different_messages_are_refused() {
     let [zero, one, two] = [0, 2, 4].map(|index| framed(id, &[4, 0, index]));
     decode::<Item>(&first, &zero).await.unwrap();
     decode::<Item>(&second, &two).await.unwrap();
-    assert_invalid(decode::<Item>(&second, &zero).await, "is the `Outer.I1`");
-    assert_invalid(decode::<Item>(&first, &two).await, "is the `Outer.I2`");
+    assert_invalid(decode::<Item>(&second, &zero).await, "contains `Outer.I1`");
+    assert_invalid(decode::<Item>(&first, &two).await, "contains `Outer.I2`");
     for codec in [&first, &second] {
         assert_invalid(decode::<Item>(codec, &one).await, "can mean `Outer.I1` or `Outer.I2`");
     }
