@@ -38,7 +38,7 @@ pub(crate) use caveats::FindCaveats;
 pub(crate) use count::{Accuracy, Count};
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
-pub(crate) use keyed::KeyCounts;
+pub(crate) use keyed::{KeyCounts, RetryingKey};
 pub use listing::ListedQueue;
 pub(crate) use listing::{Catalog, Report, WaitQueue};
 pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, RetryPlace};

@@ -19,6 +19,16 @@ pub(crate) struct KeyCounts {
     pub(crate) busiest: Vec<(String, u64)>,
     /// The age of the oldest message that waits for its key.
     pub(crate) oldest: Option<Duration>,
+    /// Of the keys whose first message is being retried, the one for which another message has waited longest.
+    pub(crate) retrying: Option<RetryingKey>,
+}
+
+/// A key whose messages wait behind a retry or a postponed message. Only a limit of 1 has such keys.
+#[derive(Debug, Clone)]
+pub(crate) struct RetryingKey {
+    pub(crate) key: String,
+    /// The age of the first message behind the retry.
+    pub(crate) wait: Duration,
 }
 
 impl KeyCounts {

@@ -168,9 +168,10 @@ pub(crate) enum Purpose {
     Log,
 }
 
-/// A fact without which the counts of a queue would mislead.
+/// A fact about a queue that the person on call needs, and that its counts do not show.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Remark {
+    BlockedKey(String),
     #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Paused,
     /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
@@ -188,6 +189,11 @@ pub(crate) enum Remark {
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::BlockedKey(key) => write!(
+                f,
+                "key {key:?} is blocked while its first message is retried; find the error with `windlass messages list \
+                 QUEUE --delayed`, then fix its cause or delete that message"
+            ),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
                 "this consumer group has never read the queue; if the queue has consumers, specify their \

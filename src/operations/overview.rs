@@ -93,6 +93,10 @@ pub struct QueueStatus {
     /// The five keys of such a queue that have the most unfinished messages, with their numbers, the largest first.
     pub busiest_keys: Vec<(String, u64)>,
     remark: Option<Remark>,
+    /// The key of [`Signs::retry_wait`].
+    retrying_key: Option<String>,
+    /// That key, if it is the reason for the verdict.
+    blocked_key: Option<String>,
     signs: Signs,
 }
 
@@ -104,9 +108,11 @@ pub struct Watch {
 }
 
 impl QueueStatus {
-    /// Returns a sentence if the counts alone would mislead, as for a paused queue or a group that has never read it.
+    /// Returns a warning that the counts do not show, such as a paused queue, the name of a blocked key, or a RabbitMQ
+    /// policy that deletes dead letters.
     pub fn remark(&self) -> Option<String> {
-        self.remark.as_ref().map(Remark::to_string)
+        let blocked = self.blocked_key.clone().map(Remark::BlockedKey);
+        self.remark.as_ref().or(blocked.as_ref()).map(Remark::to_string)
     }
 
     /// Returns true if the broker has counters for this queue, from which a [`Watch`] measures its [flow](Self::flow).
@@ -258,6 +264,7 @@ impl Overview {
             dead_letter_queue: entry.location.ok().map(|location| location.queue),
             max_per_key: keys.map(|keys| keys.max_per_key as usize),
             busiest_keys: keys.map(|keys| keys.busiest.clone()).unwrap_or_default(),
+            retrying_key: keys.and_then(|keys| Some(keys.retrying.as_ref()?.key.clone())),
             signs: Signs {
                 stuck_after: self.stuck_after,
                 ..counted.as_ref().map(|counted| counted.signs).unwrap_or_default()
@@ -266,6 +273,7 @@ impl Overview {
             verdict: Verdict::Unknown,
             flow: None,
             stuck: None,
+            blocked_key: None,
             trend: None,
             remark,
         };

@@ -80,6 +80,9 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
     survey.totals = progress::read(connection, queue).await?;
     if let Some(keys) = &mut survey.keys {
         keys.busiest = keyed::busiest(connection, queue).await?;
+        if keys.max_per_key == 1 && keys.oldest.is_some() {
+            keys.retrying = keyed::retrying(connection, queue).await?;
+        }
         // Without a consumer, no message gets its turn.
         survey.oldest_other =
             survey.oldest_other.max(keyed::unattended_for(connection, queue).await?.min(keys.oldest));
@@ -87,7 +90,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
     Ok(survey)
 }
 
-/// Returns a survey without the totals and the busiest keys.
+/// Returns a survey without the totals and the names of keys.
 pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey> {
     let values = [(&queue as _, Type::TEXT), (&PARKING.as_secs_f64() as _, Type::FLOAT8)];
     let rows = connection.query("stats", STATS, &values).await.map_err(name_missing(queue))?;
@@ -104,6 +107,7 @@ pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey
         max_per_key,
         busiest: Vec::new(),
         oldest,
+        retrying: None,
     });
     Ok(Survey {
         presence: Presence::by_leases(&stats),

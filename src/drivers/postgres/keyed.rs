@@ -10,7 +10,7 @@ use super::pool::FETCHING;
 use super::queues::{self, live_queues, name_missing};
 use super::schema;
 use super::session::Profile;
-use crate::broker::KeyCounts;
+use crate::broker::{KeyCounts, RetryingKey};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
@@ -32,6 +32,13 @@ const PROMOTE: &str = "SELECT has_more, has_waiting FROM windlass.promote($1, $2
 const BUSIEST: &str = "
 SELECT message_key, count(*) FROM windlass.messages WHERE queue = $1 AND message_key IS NOT NULL
 GROUP BY message_key ORDER BY count(*) DESC, message_key LIMIT $2";
+
+/// Reads each row once. With stale statistics, a join could scan the table for each key.
+const RETRYING: &str = "
+SELECT message_key, date_part('epoch', now()) + $2 - date_part('epoch', min(due_at) FILTER (WHERE turn = 1)) AS wait
+FROM windlass.messages WHERE queue = $1 AND message_key IS NOT NULL GROUP BY message_key
+HAVING bool_or(turn = 1) AND bool_or(turn = 0 AND (attempt > 1 OR delivery <> 0 AND due_at > now()))
+ORDER BY wait DESC LIMIT 1";
 
 const UNATTENDED: &str = "SELECT date_part('epoch', now()) - date_part('epoch', windlass.noted_since($1))";
 
@@ -152,6 +159,14 @@ pub(super) async fn busiest(connection: &Connection, queue: &str) -> Result<Vec<
     let limit = i64::from(KeyCounts::BUSIEST);
     let rows = connection.query("stats", BUSIEST, &[(&queue, Type::TEXT), (&limit, Type::INT8)]).await?;
     Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).unsigned_abs())).collect())
+}
+
+pub(super) async fn retrying(connection: &Connection, queue: &str) -> Result<Option<RetryingKey>> {
+    let values = [(&queue as _, Type::TEXT), (&PARKING.as_secs_f64() as _, Type::FLOAT8)];
+    let rows = connection.query("stats", RETRYING, &values).await?;
+    Ok(rows.first().and_then(|row| {
+        Some(RetryingKey { key: row.get(0), wait: Duration::try_from_secs_f64(row.get(1)).ok()? })
+    }))
 }
 
 /// Returns the time for which no consumer has looked at the notes of a queue.

@@ -13,7 +13,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::transaction::Transaction;
 use super::{queues, schema};
-use crate::broker::KeyCounts;
+use crate::broker::{KeyCounts, RetryingKey};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, taken};
 
@@ -34,6 +34,15 @@ WHERE queue = ?1 AND turn < 2 GROUP BY message_key ORDER BY count(*) DESC, messa
 const OLDEST_IN_LINE: &str = "
 SELECT due_at - ?3 FROM windlass_messages INDEXED BY windlass_messages_due
 WHERE queue = ?1 AND due_at BETWEEN ?3 AND ?2 + ?3 ORDER BY due_at LIMIT 1";
+
+const RETRYING: &str = "
+SELECT line.message_key, second.due_at - ?3 FROM (
+    SELECT message_key, min(number) AS number FROM windlass_messages INDEXED BY windlass_messages_turn
+    WHERE queue = ?1 AND turn < 2 AND turn = 1 GROUP BY message_key
+) AS line CROSS JOIN windlass_messages AS second USING (number) WHERE EXISTS (
+    SELECT 1 FROM windlass_messages INDEXED BY windlass_messages_turn
+    WHERE queue = ?1 AND message_key = line.message_key AND turn < 2 AND turn = 0 AND (attempt > 1 OR due_at > ?2)
+) ORDER BY second.due_at LIMIT 1";
 
 /// Inserts a parked message, with the values of a plain insert. The trigger for other publishers writes each row twice.
 pub(super) static INSERT_PARKED: LazyLock<String> = LazyLock::new(|| {
@@ -160,5 +169,14 @@ pub(super) fn count(transaction: &Transaction<'_>, queue: &str) -> Outcome<Optio
     let busiest = sizes.collect::<rusqlite::Result<_>>()?;
     let oldest =
         oldest_in_line(transaction, queue)?.map(|time| Duration::from_millis(transaction.now.abs_diff(time)));
-    Ok(Some(KeyCounts { max_per_key, busiest, oldest }))
+    let retrying = if max_per_key == 1 && oldest.is_some() { retrying(transaction, queue)? } else { None };
+    Ok(Some(KeyCounts { max_per_key, busiest, oldest, retrying }))
+}
+
+fn retrying(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<RetryingKey>> {
+    let found = transaction.prepare(RETRYING)?.query_row((queue, transaction.now, PARKING), |row| {
+        let key = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned();
+        Ok(RetryingKey { key, wait: Duration::from_millis(transaction.now.abs_diff(row.get(1)?)) })
+    });
+    Ok(found.optional()?)
 }

@@ -81,6 +81,7 @@ impl Entry {
         let signs = Signs {
             totals: survey.totals.filter(|_| broker.live_facts().has_totals),
             key_wait,
+            retry_wait: survey.keys.as_ref().and_then(|keys| Some(keys.retrying.as_ref()?.wait)),
             is_storage: has_letters_of_others
                 || purpose == Purpose::Log
                 || purpose != Purpose::Work && !self.is_named,

@@ -15,6 +15,8 @@ pub(super) struct Signs {
     pub(super) totals: Option<Totals>,
     /// The age of the oldest message that waits for its key.
     pub(super) key_wait: Option<Duration>,
+    /// The same, among the messages that wait behind a retry.
+    pub(super) retry_wait: Option<Duration>,
     pub(super) is_storage: bool,
     /// True for a queue with a TTL, which may delay its messages, or have lost its consumers.
     pub(super) may_be_timer: bool,
@@ -87,6 +89,8 @@ pub(super) struct Tracker {
     unchanged: Streak,
     /// The same message has been the oldest one that waits for its key.
     key_held: Streak,
+    /// True if the last count has found another message behind a retry than the one before it, so its key is moving.
+    is_new_retry: bool,
     growth: Growth,
 }
 
@@ -99,6 +103,8 @@ impl Tracker {
         status.flow = self.meter.flow();
         status.verdict = self.verdict(&sample);
         status.stuck = if let Verdict::Stuck(reason) = status.verdict { Some(reason) } else { None };
+        let is_behind_retry = self.retry_wait(&sample).map(Verdict::KeyBlocked) == Some(status.verdict);
+        status.blocked_key = status.retrying_key.clone().filter(|_| is_behind_retry);
         // Messages that expire or wait for a retry are no reason to promise an end.
         if status.stuck.is_some()
             && let Some(trend) = &mut status.trend
@@ -134,6 +140,8 @@ impl Tracker {
         let is_same = counts.ready == last.counts.ready && counts.in_flight == last.counts.in_flight;
         let is_key_held =
             last.signs.key_wait.is_some() && !is_replaced(last.signs.key_wait, signs.key_wait, elapsed);
+        self.is_new_retry =
+            last.signs.retry_wait.is_none() || is_replaced(last.signs.retry_wait, signs.retry_wait, elapsed);
         self.watched += elapsed;
         self.quiet.extend_if(is_quiet, attended);
         self.untouched.extend_if(is_quiet && counts.ready > 0 && counts.in_flight == Some(0), attended);
@@ -168,13 +176,19 @@ impl Tracker {
         stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(counts))
     }
 
-    fn blocked_for(&self, Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
+    fn blocked_for(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
         // If other messages wait as long, the key is not the reason.
-        let wait = signs
-            .key_wait
-            .filter(|wait| *wait >= WINDOW && counts.ready > 0 && counts.oldest < Some(WINDOW))?;
-        let is_behind_retry = counts.in_flight == Some(0) && counts.delayed > Some(0) && !self.has_moved;
-        (is_behind_retry || self.key_held.0 >= WINDOW).then_some(wait)
+        if counts.ready == 0 || counts.oldest >= Some(WINDOW) {
+            return None;
+        }
+        // The line of a busy key is old, too. So without a retry at its head, only a watch can tell that it stands still.
+        let is_idle = counts.in_flight == Some(0) && counts.delayed > Some(0) && !self.has_moved;
+        let held = signs.key_wait.filter(|wait| *wait >= WINDOW && (is_idle || self.key_held.0 >= WINDOW));
+        self.retry_wait(sample).or(held)
+    }
+
+    fn retry_wait(&self, Sample { signs, .. }: &Sample) -> Option<Duration> {
+        signs.retry_wait.filter(|wait| *wait >= WINDOW && !self.is_new_retry)
     }
 
     fn stall(&self, Sample { counts, signs, .. }: &Sample) -> Option<Verdict> {

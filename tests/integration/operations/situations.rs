@@ -1,6 +1,7 @@
 //! One table of situations by brokers. In each cell, the verdict and the alerts are right or unknown, and never wrong.
 
 mod alerts;
+mod blocked_key;
 mod scene;
 mod table;
 mod workloads;

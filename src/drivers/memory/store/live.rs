@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::{Delayed, Queue, Stored};
 use crate::broker::{
-    Change, Emptying, Key, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey, Totals,
+    Change, Emptying, Key, KeyCounts, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey,
+    Totals,
 };
 use crate::message::Message;
 
@@ -144,7 +145,10 @@ impl Queue {
                 dead_lettered: Some(self.settled - self.acked - self.retried),
                 ..Totals::new(self.settled, Retries::Counted(self.retried))
             }),
-            keys: self.turns.count(now),
+            keys: self.turns.count(now).map(|keys| KeyCounts {
+                retrying: if hides_retries { None } else { self.retrying_key(now) },
+                ..keys
+            }),
             hides_retries: hides_retries && stats.in_flight > Some(0),
             ..stats.into()
         }

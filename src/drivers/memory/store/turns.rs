@@ -6,7 +6,7 @@ use std::mem::take;
 use std::time::Instant;
 
 use super::{Queue, Stored, next_number};
-use crate::broker::KeyCounts;
+use crate::broker::{KeyCounts, RetryingKey};
 use crate::drivers::contract::facts::Keying;
 use crate::source::KeyFacts;
 
@@ -132,11 +132,28 @@ impl Turns {
         busiest.truncate(KeyCounts::BUSIEST.into());
         let oldest =
             self.waiting.values().next().map(|stored| now.saturating_duration_since(stored.ready_at));
-        Some(KeyCounts { max_per_key, busiest, oldest })
+        Some(KeyCounts { max_per_key, busiest, oldest, retrying: None })
+    }
+
+    /// Returns the key of a message that is being retried, if other messages wait for it.
+    fn behind_retry(&self, number: u64, now: Instant) -> Option<RetryingKey> {
+        let key = self.keys.get(&number).filter(|_| self.keeps_place(number))?;
+        let next = self.waiting.get(self.lines.get(key)?.waiting.first()?)?;
+        Some(RetryingKey { key: key.clone(), wait: now.saturating_duration_since(next.ready_at) })
     }
 }
 
 impl Queue {
+    pub(super) fn retrying_key(&self, now: Instant) -> Option<RetryingKey> {
+        let delayed = self.delayed.values().filter_map(|delayed| delayed.number);
+        let due = self.in_flight.values().map(|entry| &entry.stored).chain(&self.ready);
+        let due = due.filter(|stored| stored.message.last_error().is_some()).map(|stored| stored.number);
+        delayed
+            .chain(due)
+            .filter_map(|number| self.turns.behind_retry(number, now))
+            .max_by_key(|key| key.wait)
+    }
+
     pub(crate) fn max_per_key(&self) -> Option<u32> {
         self.turns.limit
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::explain;
-use crate::broker::{Change, Key, KeyCounts, Part, Survey, Visitor};
+use crate::broker::{Change, Key, KeyCounts, Part, RetryingKey, Survey, Visitor};
 use crate::drivers::redis_client::errors::optional;
 use crate::error::Result;
 use crate::redis::message::{self, Fields};
@@ -14,8 +14,9 @@ use crate::redis::scripts;
 
 const TICKET: &[u8] = b"t ";
 
-/// The limit, the busiest keys, and the milliseconds for which a message has waited although it has its turn.
-type Counted = (u32, Vec<(Bytes, u64)>, Option<u64>);
+/// The limit, the busiest keys, the milliseconds for which a message has waited although it has its turn, and the fields
+/// of a [`RetryingKey`].
+type Counted = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
 
 /// The ticket, the end of the delay, the id and the fields of a message.
 type Listed = (Bytes, Option<u64>, String, Fields);
@@ -30,11 +31,15 @@ impl Queue {
         let counted = self
             .run::<Option<Counted>>("stats", self.script(&scripts::KEYED_COUNT).arg(KeyCounts::BUSIEST))
             .await;
-        let Some((max_per_key, busiest, unattended)) = optional(counted)?.flatten() else {
+        let Some((max_per_key, busiest, unattended, retrying)) = optional(counted)?.flatten() else {
             return Ok(survey);
         };
         let busiest = busiest.iter().map(|(key, count)| (message::text(key), *count)).collect();
-        let keys = Some(KeyCounts { max_per_key, busiest, oldest: survey.oldest_other });
+        let retrying = retrying.map(|(key, millis)| RetryingKey {
+            key: message::text(&key),
+            wait: Duration::from_millis(millis),
+        });
+        let keys = Some(KeyCounts { max_per_key, busiest, oldest: survey.oldest_other, retrying });
         Ok(Survey { keys, oldest_other: unattended.map(Duration::from_millis), ..survey })
     }
 
