@@ -40,7 +40,7 @@ pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub(crate) use keyed::{KeyCounts, RetryingKey};
 pub use listing::ListedQueue;
-pub(crate) use listing::{Catalog, Report, WaitQueue};
+pub(crate) use listing::{Catalog, Report, Step, WaitQueue};
 pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, RetryPlace};
 pub use migration::Migration;
 pub(crate) use once::cannot_deduplicate;

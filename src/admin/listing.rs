@@ -7,31 +7,69 @@ use serde_json::Value;
 use super::api::Api;
 use super::reports::read;
 use super::{Admin, Deployment};
-use crate::broker::ListedQueue;
-use crate::error::{Error, ErrorKind, Result};
+use crate::broker::{ListedQueue, Step};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "list queues";
 
 const COLUMNS: &str = "name,type,arguments,effective_policy_definition,consumers,head_message_timestamp,\
     messages_ready,messages_unacknowledged,messages_delayed,messages_dlx,message_stats";
 
+const HISTORY_COLUMNS: &str = "name,messages_details.samples,message_stats.publish_details.samples,\
+    message_stats.ack_details.samples,message_stats.deliver_no_ack_details.samples,\
+    message_stats.get_no_ack_details.samples,message_stats.deliver_get_details.samples";
+
+/// Outlasts the marker of a failing queue, and the default time after which a queue is stuck.
+const HISTORY_SECONDS: u64 = 200;
+
+/// The history costs the broker about five times as much as the list, so a larger virtual host does without it.
+const MAX_QUEUES_WITH_HISTORY: usize = 2_000;
+
 impl Admin {
     pub(crate) async fn list_queues(&self, vhost: &str) -> Result<Vec<ListedQueue>> {
-        let (api, mut found) = (Api::new(self, &Deployment::default(), OPERATION)?, Vec::new());
-        for number in 1.. {
-            let query = format!("page={number}&page_size=500&columns={COLUMNS}");
-            let mut page = api.get_with(&["queues", vhost], Some(&query)).await?.ok_or_else(|| {
-                let text = format!(
-                    "the management API cannot find virtual host {vhost:?}; check that its URL and the \
-                     broker URL point to the same cluster"
-                );
-                Error::new(ErrorKind::Refused, OPERATION).with_message(text).with_transient(false)
-            })?;
-            found.append(page.get_mut("items").and_then(Value::as_array_mut).unwrap_or(&mut Vec::new()));
-            if page["page_count"].as_u64().is_none_or(|count| count <= number) {
-                break;
-            }
-        }
-        Ok(read(&found, self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()))
+        let api = Api::new(self, &Deployment::default(), OPERATION)?;
+        let found = queues(&api, vhost, &format!("columns={COLUMNS}")).await?;
+        let history = match found.len() {
+            ..=MAX_QUEUES_WITH_HISTORY => or_empty(history(&api, vhost).await, "the history of the queues"),
+            _ => Vec::new(),
+        };
+        Ok(read(&found, &history, self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()))
     }
+}
+
+async fn queues(api: &Api, vhost: &str, query: &str) -> Result<Vec<Value>> {
+    let mut found = Vec::new();
+    for number in 1.. {
+        let query = format!("page={number}&page_size=500&{query}");
+        let mut page = api.get_with(&["queues", vhost], Some(&query)).await?.ok_or_else(|| {
+            let text = format!(
+                "the management API cannot find virtual host {vhost:?}; check that its URL and the broker \
+                 URL point to the same cluster"
+            );
+            Error::new(ErrorKind::Refused, OPERATION).with_message(text).with_transient(false)
+        })?;
+        found.append(page.get_mut("items").and_then(Value::as_array_mut).unwrap_or(&mut Vec::new()));
+        if page["page_count"].as_u64().is_none_or(|count| count <= number) {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Needs a request of its own, because with these parameters the broker replaces each number by its last full sample.
+async fn history(api: &Api, vhost: &str) -> Result<Vec<Value>> {
+    let step = Step::LENGTH.as_secs();
+    let query = format!(
+        "msg_rates_age={HISTORY_SECONDS}&msg_rates_incr={step}&lengths_age={HISTORY_SECONDS}&lengths_incr={step}\
+         &columns={HISTORY_COLUMNS}"
+    );
+    queues(api, vhost, &query).await
+}
+
+/// The list of queues is useful without this fact.
+fn or_empty(result: Result<Vec<Value>>, fact: &'static str) -> Vec<Value> {
+    result.unwrap_or_else(|error| {
+        tracing::debug!(target: "windlass::overview", fact, error = %Escaped(Chain(&error)), "a fact is unknown");
+        Vec::new()
+    })
 }

@@ -6,17 +6,23 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::broker::{ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Totals, WaitQueue};
+use crate::broker::{
+    ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
+};
 use crate::queue::FAILING_MARKER;
 
 /// The counters of deliveries that have ended. A redelivery follows a requeue.
 const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
 
+/// The number of steps in a minute.
+const MINUTE: usize = (60 / Step::LENGTH.as_secs()) as usize;
+
 /// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
 ///
 /// A wait queue whose queue is gone is listed by itself, so that its messages stay visible.
-pub(super) fn read(found: &[Value], now: Duration) -> Vec<ListedQueue> {
-    let all = Vec::from_iter(found.iter().filter_map(Described::new));
+pub(super) fn read(found: &[Value], history: &[Value], now: Duration) -> Vec<ListedQueue> {
+    let history = history.iter().filter_map(|queue| Some((queue["name"].as_str()?, queue))).collect();
+    let all = Vec::from_iter(found.iter().filter_map(|json| Described::new(json, &history)));
     let names: HashSet<_> = all.iter().map(|queue| queue.name).collect();
     let mut queues = Vec::new();
     let mut waits = HashMap::<_, Vec<_>>::new();
@@ -39,11 +45,14 @@ pub(super) fn read(found: &[Value], now: Duration) -> Vec<ListedQueue> {
 struct Described<'a> {
     name: &'a str,
     json: &'a Value,
+    /// The same queue, with samples in place of its numbers. `Null` if those are unknown.
+    history: &'a Value,
 }
 
 impl<'a> Described<'a> {
-    fn new(json: &'a Value) -> Option<Self> {
-        Some(Self { name: json["name"].as_str()?, json })
+    fn new(json: &'a Value, history: &HashMap<&str, &'a Value>) -> Option<Self> {
+        let name = json["name"].as_str()?;
+        Some(Self { name, json, history: history.get(name).copied().unwrap_or(&Value::Null) })
     }
 
     fn number(&self, name: &str) -> Option<u64> {
@@ -55,7 +64,34 @@ impl<'a> Described<'a> {
         self.json["message_stats"][name].as_u64().unwrap_or(0)
     }
 
+    /// Returns the number of steps in the history.
+    fn depth(&self) -> usize {
+        self.history["messages_details"]["samples"].as_array().map_or(0, Vec::len)
+    }
+
+    /// Returns the growth of a counter in a step. Samples are newest first, and the present value comes before them.
+    fn growth(&self, name: &str, step: usize) -> u64 {
+        let samples = &self.history["message_stats"][format!("{name}_details")]["samples"];
+        let sample = |index: usize| samples[index]["sample"].as_u64().unwrap_or(0);
+        step.checked_sub(1).map_or(self.counter(name), sample).saturating_sub(sample(step))
+    }
+
+    fn steps(&self, waits: &[Self]) -> Vec<Step> {
+        let step = |step| Step {
+            acked: SETTLEMENTS[..3].iter().map(|name| self.growth(name, step)).sum(),
+            delivered: self.growth("deliver_get", step),
+            published: self.growth("publish", step),
+            delayed: waits.iter().map(|wait| wait.growth("publish", step)).sum(),
+            backlog: self.history["messages_details"]["samples"][step]["sample"].as_u64().unwrap_or(0),
+        };
+        (0..self.depth()).map(step).collect()
+    }
+
+    /// Prefers the history, because the broker's own rate covers only the last 5 s.
     fn per_minute(&self, name: &str) -> u64 {
+        if self.depth() >= MINUTE {
+            return (0..MINUTE).map(|step| self.growth(name, step)).sum();
+        }
         let rate = self.json["message_stats"][format!("{name}_details")]["rate"].as_f64();
         (rate.unwrap_or(0.0) * 60.0).round() as u64
     }
@@ -100,6 +136,8 @@ impl<'a> Described<'a> {
             oldest: published.and_then(|published| now.checked_sub(published)),
             has_consumers: self.number("consumers").map(|count| count > 0),
             totals: self.totals(waits, is_failing),
+            steps: self.steps(waits),
+            is_marked_failing: is_failing,
             purpose: self.purpose(),
             wait_queues: wait_queues.collect(),
             has_dead_letter_exchange: self.has("dead-letter-exchange"),

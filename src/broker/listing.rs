@@ -30,11 +30,33 @@ pub(crate) struct Report {
     pub(crate) oldest: Option<Duration>,
     pub(crate) has_consumers: Option<bool>,
     pub(crate) totals: Option<Totals>,
+    /// The last minutes, newest first. Empty if the broker keeps no history.
+    pub(crate) steps: Vec<Step>,
+    /// True if a consumer has recently retried all its messages for 20 s.
+    pub(crate) is_marked_failing: bool,
     pub(crate) purpose: Purpose,
     /// The longest delay first.
     pub(crate) wait_queues: Vec<WaitQueue>,
     /// True if the broker moves dead letters to a place that its name does not show.
     pub(crate) has_dead_letter_exchange: bool,
+}
+
+/// The traffic of a queue between two samples of RabbitMQ. The newest step ends now, so it is shorter than the others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Step {
+    /// Includes the acks that follow the copy for a retry or a dead letter.
+    pub(crate) acked: u64,
+    pub(crate) delivered: u64,
+    pub(crate) published: u64,
+    /// The publishes to the wait queues: retries, and messages with a delay.
+    pub(crate) delayed: u64,
+    /// The messages that were ready or in flight at the start of the step.
+    pub(crate) backlog: u64,
+}
+
+impl Step {
+    /// The default interval of RabbitMQ's statistics.
+    pub(crate) const LENGTH: Duration = Duration::from_secs(5);
 }
 
 /// A queue in which windlass delays the messages of another one.

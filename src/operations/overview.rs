@@ -24,6 +24,7 @@ mod flow;
 mod history;
 mod metrics;
 pub(super) mod monitor;
+mod recent;
 mod tracker;
 mod verdict;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Counts;
 use super::flow::WINDOW;
+use super::recent::Recent;
 use super::tracker::Signs;
 use crate::broker::{
     Accuracies, Accuracy, Broker, Count, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report,
@@ -80,6 +81,10 @@ impl Entry {
             if found_letters.is_some() { Purpose::Work } else { self.purpose(broker, &survey).await? };
         let signs = Signs {
             totals: survey.totals.filter(|_| broker.live_facts().has_totals),
+            recent: self.queue.report.as_ref().filter(|report| report.totals.is_some()).and_then(|report| {
+                let dead_letters = dead_report.map_or(&[][..], |report| &report.steps);
+                Recent::of(&report.steps, dead_letters, report.is_marked_failing)
+            }),
             key_wait,
             retry_wait: survey.keys.as_ref().and_then(|keys| Some(keys.retrying.as_ref()?.wait)),
             is_storage: has_letters_of_others

@@ -28,7 +28,7 @@ const MEMORY: Duration = Duration::from_secs(300);
 const FAILING_SPAN: Duration = Duration::from_secs(45);
 
 /// The number of different messages that must be failing. Fewer are bad messages, however often they are retried.
-const FAILING_MESSAGES: u64 = 3;
+pub(super) const FAILING_MESSAGES: u64 = 3;
 
 /// The messages that have passed through a queue, over the last minute. Both rates are approximate.
 #[derive(Debug, Clone, Copy, PartialEq)]

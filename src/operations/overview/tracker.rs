@@ -5,7 +5,8 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use super::flow::{Meter, SHORTEST, WINDOW};
+use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
+use super::recent::Recent;
 use super::{Counts, QueueStatus, StuckReason, Verdict};
 use crate::broker::Totals;
 
@@ -13,6 +14,8 @@ use crate::broker::Totals;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Signs {
     pub(super) totals: Option<Totals>,
+    /// Only RabbitMQ keeps a history.
+    pub(super) recent: Option<Recent>,
     /// The age of the oldest message that waits for its key.
     pub(super) key_wait: Option<Duration>,
     /// The same, among the messages that wait behind a retry.
@@ -164,7 +167,8 @@ impl Tracker {
         if signs.has_unsent {
             return Verdict::Stuck(StuckReason::Unsent);
         }
-        if self.meter.is_failing() {
+        let is_marked = signs.recent.is_some_and(|recent| recent.is_failing);
+        if self.meter.is_failing() || is_marked && counts.unfinished() >= FAILING_MESSAGES {
             return Verdict::Stuck(StuckReason::Failing);
         }
         if signs.is_paused && counts.oldest >= Some(WINDOW) {
@@ -173,7 +177,7 @@ impl Tracker {
         let blocked_for = self.blocked_for(sample);
         // With nothing in flight, a blocked key explains why nothing is settled.
         let stall = self.stall(sample).filter(|_| blocked_for.is_none() || counts.in_flight != Some(0));
-        stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(counts))
+        stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(sample))
     }
 
     fn blocked_for(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
@@ -206,16 +210,19 @@ impl Tracker {
         // The broker can know about the time before the first count.
         let earlier = totals.quiet_for.filter(|_| self.quiet.0 == self.watched && self.watched >= SHORTEST);
         let quiet = self.quiet.0.max(earlier.min(counts.oldest_unfinished).unwrap_or_default());
+        let recorded = signs.recent.filter(|_| counts.backlog() > 0 && !self.has_moved);
+        let quiet = quiet.max(recorded.map(|recent| recent.quiet_for).unwrap_or_default());
         if quiet >= stuck_after {
             return Some(Verdict::Stuck(StuckReason::NoProgress));
         }
         (quiet >= WINDOW).then_some(Verdict::NoAck(quiet))
     }
 
-    fn activity(&self, counts: &Counts) -> Verdict {
+    fn activity(&self, Sample { counts, signs, .. }: &Sample) -> Verdict {
         let Some(traffic) = self.meter.traffic() else { return Verdict::Unknown };
+        let is_doubtful = signs.recent.map_or(traffic.is_doubtful, |recent| !recent.succeeds);
         match (traffic.acked, counts.backlog(), counts.unfinished()) {
-            _ if traffic.is_mostly_failures() || traffic.acked > 0 && traffic.is_doubtful => Verdict::Unknown,
+            _ if traffic.is_mostly_failures() || traffic.acked > 0 && is_doubtful => Verdict::Unknown,
             (1.., ..) => Verdict::Moving,
             (0, 0, 0) if !self.has_moved && traffic.arrived == 0 => Verdict::Idle,
             (0, 0, 1..) => Verdict::Delayed,

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod blocked_key;
+mod first_count;
 mod scene;
 mod table;
 mod workloads;

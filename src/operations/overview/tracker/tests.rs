@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Sample, Signs, Tracker};
+use super::{Recent, Sample, Signs, Tracker};
 use crate::broker::{ReportedFlow, Retries, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::overview::Counts;
@@ -48,6 +48,28 @@ fn a_failing_queue_does_not_pass_for_a_delayed_one_at_first() {
         (counts, Totals { reported: Some(flow), ..Totals::new(2 * time, Retries::Counted(2 * time)) })
     };
     assert_eq!(verdicts(read), ["failing"]);
+}
+
+#[test]
+fn the_history_of_the_broker_decides_the_first_verdict() {
+    let first_verdict = |ready, out_per_minute, recent| {
+        let flow = ReportedFlow { in_per_minute: 60, out_per_minute, retries_per_minute: 0, published: 900 };
+        let totals = Totals { reported: Some(flow), ..Totals::new(900, Retries::OrDelays(7)) };
+        let stuck_after = Duration::from_secs(180);
+        let signs = Signs { totals: Some(totals), recent: Some(recent), stuck_after, ..Signs::default() };
+        let sample = Sample { at: SystemClock.now(), counts: Counts { ready, ..Counts::default() }, signs };
+        let mut tracker = Tracker::default();
+        tracker.record(sample);
+        tracker.verdict(&sample).name()
+    };
+    let unclear = Recent { succeeds: false, is_failing: false, quiet_for: Duration::ZERO };
+    assert_eq!(first_verdict(3, 60, unclear), "unknown");
+    assert_eq!(first_verdict(3, 60, Recent { succeeds: true, ..unclear }), "moving");
+    assert_eq!(first_verdict(3, 0, Recent { is_failing: true, ..unclear }), "failing");
+    assert_eq!(first_verdict(2, 0, Recent { is_failing: true, ..unclear }), "unknown");
+    assert_eq!(first_verdict(3, 0, Recent { quiet_for: Duration::from_secs(60), ..unclear }), "no_ack");
+    assert_eq!(first_verdict(3, 0, Recent { quiet_for: Duration::from_secs(180), ..unclear }), "no_progress");
+    assert_eq!(first_verdict(0, 0, Recent { quiet_for: Duration::from_secs(180), ..unclear }), "unknown");
 }
 
 #[test]
