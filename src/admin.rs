@@ -71,6 +71,7 @@ mod api;
 mod deployment;
 mod listing;
 mod plan;
+mod policies;
 mod reports;
 
 use std::fmt;

@@ -6,6 +6,7 @@ mod bulk;
 mod creation;
 mod declaring;
 mod exchanges;
+mod hazard;
 mod health;
 mod keyed;
 mod once;
@@ -38,6 +39,9 @@ pub(crate) use caveats::FindCaveats;
 pub(crate) use count::{Accuracy, Count};
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
+#[cfg(feature = "admin")]
+pub(crate) use hazard::{Hazard, Limit};
+pub(crate) use hazard::{Hazards, Threatened};
 pub(crate) use keyed::{KeyCounts, RetryingKey};
 pub use listing::ListedQueue;
 pub(crate) use listing::{Catalog, Report, Step, WaitQueue};

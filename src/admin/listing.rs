@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 use serde_json::Value;
 
 use super::api::Api;
+use super::policies::Policies;
 use super::reports::read;
 use super::{Admin, Deployment};
 use crate::broker::{ListedQueue, Step};
@@ -13,7 +14,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const OPERATION: &str = "list queues";
 
 const COLUMNS: &str = "name,type,arguments,effective_policy_definition,consumers,head_message_timestamp,\
-    messages_ready,messages_unacknowledged,messages_delayed,messages_dlx,message_stats";
+    messages_ready,messages_unacknowledged,messages_delayed,messages_dlx,message_stats,policy,operator_policy";
 
 const HISTORY_COLUMNS: &str = "name,messages_details.samples,message_stats.publish_details.samples,\
     message_stats.ack_details.samples,message_stats.deliver_no_ack_details.samples,\
@@ -33,7 +34,10 @@ impl Admin {
             ..=MAX_QUEUES_WITH_HISTORY => or_empty(history(&api, vhost).await, "the history of the queues"),
             _ => Vec::new(),
         };
-        Ok(read(&found, &history, self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()))
+        let regular = or_empty(policies(&api, "policies", vhost).await, "the policies");
+        let operator = or_empty(policies(&api, "operator-policies", vhost).await, "the operator policies");
+        let now = self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(read(&found, &history, &Policies::new(&regular, &operator), now))
     }
 }
 
@@ -64,6 +68,13 @@ async fn history(api: &Api, vhost: &str) -> Result<Vec<Value>> {
          &columns={HISTORY_COLUMNS}"
     );
     queues(api, vhost, &query).await
+}
+
+async fn policies(api: &Api, kind: &str, vhost: &str) -> Result<Vec<Value>> {
+    match api.get(&[kind, vhost]).await? {
+        Some(Value::Array(policies)) => Ok(policies),
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// The list of queues is useful without this fact.

@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::queue::dead_letter_queue;
 
 /// A limit that no message reaches. RabbitMQ 4 defaults to 20, and 3.10 refuses -1, which means no limit.
-const DELIVERY_LIMIT: u32 = 1_000_000;
+pub(super) const DELIVERY_LIMIT: u32 = 1_000_000;
 
 /// The priority of the policies. RabbitMQ applies only the policy with the highest priority to a queue.
 const PRIORITY: i64 = 100;

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::plan::DELIVERY_LIMIT;
+use super::policies::Policies;
 use crate::broker::{
-    ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
+    Hazards, ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
 };
-use crate::queue::FAILING_MARKER;
+use crate::queue::{FAILING_MARKER, dead_letter_queue};
 
 /// The counters of deliveries that have ended. A redelivery follows a requeue.
 const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
@@ -20,7 +22,12 @@ const MINUTE: usize = (60 / Step::LENGTH.as_secs()) as usize;
 /// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
 ///
 /// A wait queue whose queue is gone is listed by itself, so that its messages stay visible.
-pub(super) fn read(found: &[Value], history: &[Value], now: Duration) -> Vec<ListedQueue> {
+pub(super) fn read(
+    found: &[Value],
+    history: &[Value],
+    policies: &Policies<'_>,
+    now: Duration,
+) -> Vec<ListedQueue> {
     let history = history.iter().filter_map(|queue| Some((queue["name"].as_str()?, queue))).collect();
     let all = Vec::from_iter(found.iter().filter_map(|json| Described::new(json, &history)));
     let names: HashSet<_> = all.iter().map(|queue| queue.name).collect();
@@ -36,7 +43,10 @@ pub(super) fn read(found: &[Value], history: &[Value], now: Duration) -> Vec<Lis
         let mut waits = waits.remove(queue.name).unwrap_or_default();
         waits.sort_by_key(|wait| Reverse(wait.json["arguments"]["x-message-ttl"].as_u64()));
         let is_failing = names.contains(&*format!("{}{FAILING_MARKER}", queue.name));
-        let report = queue.report(&waits, is_failing, now);
+        let has_dead_letter_queue = names.contains(&*dead_letter_queue(queue.name));
+        let described = Vec::from_iter(waits.iter().map(|wait| wait.json));
+        let hazards = policies.hazards(queue.json, &described, has_dead_letter_queue);
+        let report = queue.report(&waits, is_failing, hazards, now);
         ListedQueue { report: Some(Box::new(report)), ..ListedQueue::new(queue.name) }
     });
     listed.collect()
@@ -118,7 +128,7 @@ impl<'a> Described<'a> {
         arguments["x-dead-letter-routing-key"].as_str().filter(|target| is_ours && start.starts_with(target))
     }
 
-    fn report(&self, waits: &[Self], is_failing: bool, now: Duration) -> Report {
+    fn report(&self, waits: &[Self], is_failing: bool, hazards: Hazards, now: Duration) -> Report {
         let stats = self.number("messages_ready").map(|ready| QueueStats {
             ready,
             delayed: self.number("messages_delayed"),
@@ -141,6 +151,8 @@ impl<'a> Described<'a> {
             purpose: self.purpose(),
             wait_queues: wait_queues.collect(),
             has_dead_letter_exchange: self.has("dead-letter-exchange"),
+            is_own: self.json["arguments"]["x-delivery-limit"] == DELIVERY_LIMIT,
+            hazards,
         }
     }
 

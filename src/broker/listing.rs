@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Broker, Purpose, QueueStats, Totals};
+use super::{Broker, Hazards, Purpose, QueueStats, Totals};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
 
@@ -39,6 +39,9 @@ pub(crate) struct Report {
     pub(crate) wait_queues: Vec<WaitQueue>,
     /// True if the broker moves dead letters to a place that its name does not show.
     pub(crate) has_dead_letter_exchange: bool,
+    /// True if the queue has the arguments of `create_queue`.
+    pub(crate) is_own: bool,
+    pub(crate) hazards: Hazards,
 }
 
 /// The traffic of a queue between two samples of RabbitMQ. The newest step ends now, so it is shorter than the others.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Accuracy, Broker, Count, KeyCounts, QueueStats, Report};
+use super::{Accuracy, Broker, Count, KeyCounts, QueueStats, Report, Threatened};
 use crate::error::{Error, Result};
 use crate::source::SourceOptions;
 
@@ -172,6 +172,7 @@ pub(crate) enum Purpose {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Remark {
     BlockedKey(String),
+    Policies(Threatened),
     #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Paused,
     /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
@@ -194,6 +195,7 @@ impl fmt::Display for Remark {
                 "key {key:?} is blocked while its first message is retried; find the error with `windlass messages list \
                  QUEUE --delayed`, then fix its cause or delete that message"
             ),
+            Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
                 "this consumer group has never read the queue; if the queue has consumers, specify their \

@@ -1,5 +1,6 @@
 //! The command `status`.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 
@@ -119,11 +120,20 @@ fn describe(statuses: &[QueueStatus]) -> Output {
         );
     }
     let errors = Vec::from_iter(statuses.iter().filter_map(|status| status.counts.as_ref().err()));
-    let remarks =
-        statuses.iter().filter_map(|status| Some(format!("{}: {}", status.queue, status.remark()?)));
     Output::new(text, Value::from_iter(statuses.iter().map(to_json)))
         .exit_if(!errors.is_empty(), Exit::Failed)
-        .with_notes(errors.into_iter().map(|error| Chain(error).to_string()).chain(remarks))
+        .with_notes(errors.into_iter().map(|error| Chain(error).to_string()).chain(remarks(statuses)))
+}
+
+/// Returns each remark once, with its queues, because one policy can match all of them.
+fn remarks(statuses: &[QueueStatus]) -> impl Iterator<Item = String> {
+    let mut queues = BTreeMap::<_, Vec<&str>>::new();
+    for status in statuses {
+        if let Some(remark) = status.remark() {
+            queues.entry(remark).or_default().push(&status.queue);
+        }
+    }
+    queues.into_iter().map(|(remark, queues)| format!("{}: {remark}", queues.join(", ")))
 }
 
 /// Names the options of this program, in place of the calls of the library.

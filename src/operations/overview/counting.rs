@@ -11,13 +11,13 @@ use super::recent::Recent;
 use super::tracker::Signs;
 use crate::broker::{
     Accuracies, Accuracy, Broker, Count, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report,
-    RetryPlace, Survey,
+    RetryPlace, Survey, Threatened,
 };
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::live::WaitingMessages;
 use crate::message::Message;
-use crate::queue::origin_of;
+use crate::queue::{dead_letter_queue, origin_of};
 use crate::source::SourceOptions;
 
 /// The time within which any idle consumer takes a ready message.
@@ -97,7 +97,29 @@ impl Entry {
             delays_are_retries: broker.live_facts().retries == RetryPlace::OnlyDelayed,
             ..Signs::default()
         };
-        Ok(Counted { counts, signs, remark: survey.remark, keys: survey.keys })
+        let is_final = has_letters_of_others || purpose == Purpose::Log;
+        let remark = survey.remark.or_else(|| self.threatened(dead_report, is_final).map(Remark::Policies));
+        Ok(Counted { counts, signs, remark, keys: survey.keys })
+    }
+
+    /// Returns the RabbitMQ policies that threaten the dead letters or the retries of the queue. `is_final` is true
+    /// for a dead-letter queue or a stream, which has no retries.
+    fn threatened(&self, dead_report: Option<&Report>, is_final: bool) -> Option<Threatened> {
+        let report = self.queue.report.as_ref()?;
+        // The queue of another application will never get a wait queue, so a policy that would match one does no harm.
+        let is_used =
+            report.is_own || self.is_named || dead_report.is_some() || !report.wait_queues.is_empty();
+        let needs_queues = is_used && !is_final;
+        let is_default = self
+            .location
+            .as_ref()
+            .is_ok_and(|location| location.queue == dead_letter_queue(&self.queue.name));
+        let dead_letters = match dead_report {
+            Some(dead_report) => &dead_report.hazards.as_dead_letter_queue[..],
+            None if needs_queues && is_default => &report.hazards.of_missing_dead_letter_queue,
+            None => &[],
+        };
+        Threatened::of(dead_letters, if needs_queues { &report.hazards.of_wait_queues } else { &[] })
     }
 
     /// Takes only the report of a queue without a dead-letter queue. It may be that of another program, and counting

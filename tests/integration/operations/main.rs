@@ -20,6 +20,7 @@ mod live;
 mod losses;
 mod moving;
 mod pages;
+mod policies;
 mod program;
 mod rabbitmq;
 mod relay;

@@ -1,0 +1,159 @@
+//! Finds the settings of policies that delete dead letters or retries. Does no I/O.
+//!
+//! RabbitMQ applies one policy and one operator policy to a queue, and the lower of their limits wins. It reports both for
+//! an existing queue. For a queue that is yet to be created, or that a policy has deleted, their patterns are matched here.
+
+#[cfg(test)]
+mod tests;
+
+use regex_lite::Regex;
+use serde_json::{Value, json};
+
+use crate::broker::{Hazard, Hazards, Limit};
+use crate::queue::dead_letter_queue;
+
+const LIMITS: [Limit; 4] = [Limit::Expires, Limit::MessageTtl, Limit::MaxLength, Limit::MaxLengthBytes];
+
+/// The policies of a virtual host. A list is empty if the user may not read it.
+pub(super) struct Policies<'a> {
+    regular: Vec<Policy<'a>>,
+    operator: Vec<Policy<'a>>,
+}
+
+struct Policy<'a> {
+    json: &'a Value,
+    /// `None` for a pattern that only the broker understands, such as one with a lookahead.
+    pattern: Option<Regex>,
+}
+
+/// The policies of one queue, and their merged settings.
+struct Applied<'a> {
+    regular: Option<&'a str>,
+    operator: Option<&'a str>,
+    definition: Value,
+}
+
+impl<'a> Policies<'a> {
+    pub(super) fn new(regular: &'a [Value], operator: &'a [Value]) -> Self {
+        Self {
+            regular: regular.iter().map(Policy::new).collect(),
+            operator: operator.iter().map(Policy::new).collect(),
+        }
+    }
+
+    /// Takes the descriptions of a queue and of its wait queues.
+    pub(super) fn hazards(&self, queue: &Value, waits: &[&Value], has_dead_letter_queue: bool) -> Hazards {
+        let name = queue["name"].as_str().unwrap_or_default();
+        let next_wait = json!({ "name": format!("{name}.wait.1000") });
+        let mut of_wait_queues = Vec::new();
+        for hazard in waits.iter().copied().chain([&next_wait]).flat_map(|wait| self.of_wait_queue(wait)) {
+            if !of_wait_queues.contains(&hazard) {
+                of_wait_queues.push(hazard);
+            }
+        }
+        Hazards {
+            as_dead_letter_queue: self.of_dead_letter_queue(queue),
+            of_missing_dead_letter_queue: match has_dead_letter_queue {
+                true => Vec::new(),
+                false => self.of_dead_letter_queue(&json!({ "name": dead_letter_queue(name) })),
+            },
+            of_wait_queues,
+        }
+    }
+
+    fn of_dead_letter_queue(&self, queue: &Value) -> Vec<Hazard> {
+        let applied = self.applied_to(queue);
+        let settings = |key: &str| [&applied.definition[key], &queue["arguments"][format!("x-{key}")]];
+        let passes_on = settings("dead-letter-exchange").iter().any(|exchange| !exchange.is_null());
+        // Queue types and releases differ in which of the two wins, so a doubt gives a warning.
+        let overflow = settings("overflow");
+        let rejects = overflow.iter().any(|mode| !mode.is_null()) && !overflow.contains(&&json!("drop-head"));
+        // The limits of a `Deployment` are the retention that its author has chosen.
+        let own = format!("windlass.{}", queue["name"].as_str().unwrap_or_default());
+        let deletes = |hazard: &Hazard| match hazard.limit {
+            Limit::Expires => true,
+            _ if passes_on || !hazard.is_operator && hazard.policy == own => false,
+            Limit::MessageTtl => true,
+            Limit::MaxLength | Limit::MaxLengthBytes => !rejects,
+        };
+        self.limits(&applied).filter(deletes).collect()
+    }
+
+    /// A wait queue passes its messages on when they expire or overflow. So only `expires` loses them.
+    fn of_wait_queue(&self, queue: &Value) -> Vec<Hazard> {
+        // That of an exclusive queue is meant to expire.
+        if !queue["arguments"]["x-expires"].is_null() {
+            return Vec::new();
+        }
+        let applied = self.applied_to(queue);
+        let harms = |hazard: &Hazard| match hazard.limit {
+            Limit::Expires => true,
+            Limit::MessageTtl => queue["arguments"]["x-message-ttl"].as_u64() > Some(hazard.value),
+            // In a quorum queue, the policy overrides the argument `reject-publish`.
+            Limit::MaxLength | Limit::MaxLengthBytes => applied.definition["overflow"] == "drop-head",
+        };
+        self.limits(&applied).filter(harms).collect()
+    }
+
+    fn applied_to<'b>(&'b self, queue: &'b Value) -> Applied<'b> {
+        // The broker reports these fields only some seconds after it has created the queue.
+        if let Some(definition) = queue.get("effective_policy_definition") {
+            return Applied {
+                regular: queue["policy"].as_str(),
+                operator: queue["operator_policy"].as_str(),
+                definition: definition.clone(),
+            };
+        }
+        let regular = first_match(&self.regular, queue).unwrap_or(&Value::Null);
+        let operator = first_match(&self.operator, queue).unwrap_or(&Value::Null);
+        let mut definition = regular["definition"].as_object().cloned().unwrap_or_default();
+        for (key, value) in operator["definition"].as_object().into_iter().flatten() {
+            if definition.get(key).and_then(Value::as_u64).is_none_or(|own| Some(own) > value.as_u64()) {
+                definition.insert(key.clone(), value.clone());
+            }
+        }
+        Applied {
+            regular: regular["name"].as_str(),
+            operator: operator["name"].as_str(),
+            definition: definition.into(),
+        }
+    }
+
+    /// Returns each limit of a queue, with the policy that has set it.
+    fn limits(&self, applied: &Applied<'_>) -> impl Iterator<Item = Hazard> {
+        LIMITS.into_iter().filter_map(move |limit| {
+            let value = applied.definition[limit.key()].as_u64()?;
+            let sets = |policies: &[Policy<'_>], name: &str| {
+                let mut listed = policies.iter().map(|policy| policy.json);
+                listed.any(|policy| policy["name"] == name && policy["definition"][limit.key()] == value)
+            };
+            let (policy, is_operator) = match (applied.regular, applied.operator) {
+                (Some(name), None) => (name, false),
+                (None, Some(name)) => (name, true),
+                (Some(name), _) if sets(&self.regular, name) => (name, false),
+                (_, Some(name)) if sets(&self.operator, name) => (name, true),
+                _ => return None,
+            };
+            Some(Hazard { policy: policy.to_owned(), is_operator, limit, value })
+        })
+    }
+}
+
+impl<'a> Policy<'a> {
+    fn new(json: &'a Value) -> Self {
+        Self { json, pattern: json["pattern"].as_str().and_then(|pattern| Regex::new(pattern).ok()) }
+    }
+}
+
+/// Returns the policy that the broker will choose, unless that depends on a pattern that cannot be matched here.
+fn first_match<'a>(policies: &[Policy<'a>], queue: &Value) -> Option<&'a Value> {
+    let name = queue["name"].as_str()?;
+    let kind = format!("{}_queues", queue["type"].as_str().unwrap_or("quorum"));
+    let candidates = policies.iter().filter(|policy| {
+        ["all", "queues", &kind].iter().any(|target| policy.json["apply-to"] == *target)
+            && policy.pattern.as_ref().is_none_or(|pattern| pattern.is_match(name))
+    });
+    let first =
+        candidates.max_by_key(|policy| (policy.json["priority"].as_i64(), policy.pattern.is_some()))?;
+    first.pattern.as_ref().map(|_| first.json)
+}

@@ -1,0 +1,54 @@
+//! The warnings about RabbitMQ policies that delete dead letters or retries.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::sites::Site;
+use crate::support::rabbit::Node;
+use crate::support::until;
+
+async fn put(site: &Site, kind: &str, name: &str, pattern: &str, definition: Value) {
+    let path = format!("/api/{kind}/{}/{name}", site.url.rsplit('/').next().unwrap());
+    let policy = json!({ "pattern": pattern, "definition": definition, "apply-to": "queues" });
+    assert_eq!(Node::shared().await.management().request("PUT", &path, Some(&policy)).await.0, 201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_the_policies_that_delete_messages() {
+    let site = Site::rabbitmq().await;
+    site.broker.create_queues(["bills", "hosted", "orders", "parcels", "safe"]).await.unwrap();
+    site.broker.publish_after("orders", "{}", Duration::from_secs(3_600)).await.unwrap();
+    let four_weeks = json!({ "expires": 2_419_200_000_u64 });
+    // Only the broker can match a pattern with a lookahead.
+    put(&site, "policies", "tidy", r"^(?=orders)\w+\.wait\.", four_weeks.clone()).await;
+    put(&site, "operator-policies", "plan", "^(hosted|parcels)", four_weeks).await;
+    put(&site, "policies", "short", r"^bills\.dlq$", json!({ "max-length": 10 })).await;
+    put(&site, "policies", "full", "^safe", json!({ "max-length": 10, "overflow": "reject-publish" })).await;
+
+    let texts = [
+        r#"bills: policy "short" sets `max-length`"#,
+        r#"hosted, parcels: operator policy "plan" sets `expires` to 28 days"#,
+        "the dead-letter queue and the wait queues",
+        r#"orders: policy "tidy" sets `expires`"#,
+    ];
+    until("all policies are named", async || {
+        let ran = site.program.run("status --interval 0s").await;
+        assert!(ran.code == 0 && !ran.notes.contains("safe"), "{ran:?}");
+        texts.iter().all(|text| ran.notes.contains(text))
+    })
+    .await;
+    assert!(site.program.json("status hosted").await[0]["remark"].as_str().unwrap().contains("plan"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_limits_of_a_deployment_get_no_warning() {
+    let site = Site::rabbitmq().await;
+    let management = Node::shared().await.management();
+    site.program.run(&format!("create orders --admin-url {}", management.url())).await.expect(0, &[]);
+    let path = format!("/api/queues/{}/orders.dlq", site.url.rsplit('/').next().unwrap());
+    let has_policy =
+        async || management.request("GET", &path, None).await.1["policy"] == "windlass.orders.dlq";
+    until("the broker reports the policy", has_policy).await;
+    assert_eq!(site.program.json("status").await[0]["remark"], Value::Null);
+}
