@@ -75,7 +75,8 @@ async fn watch(overview: Overview, has_names: bool, interval: Duration, as_json:
 fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool) -> io::Result<()> {
     let output = statuses.map_or_else(
         |error| {
-            Output::new("the broker cannot be counted", Value::Null).with_notes([Chain(&error).to_string()])
+            Output::new("failed to read the queue counts; retrying", Value::Null)
+                .with_notes([Chain(&error).to_string()])
         },
         |statuses| describe(&statuses),
     );
@@ -109,7 +110,7 @@ fn describe(statuses: &[QueueStatus]) -> Output {
     if text.contains(['~', '?']) {
         text += "\n\n ~ approximate, ? unknown";
         if statuses.iter().any(|status| status.counts.is_ok() && !status.has_counters()) {
-            text += "; rates need a counter of acks, which the broker lacks or hides for some queues";
+            text += "; some rates are unknown because the broker reports no ack count for those queues";
         }
     }
     if statuses.iter().any(|status| status.max_per_key.is_some()) {
@@ -142,7 +143,7 @@ fn explain_listing(error: Error) -> Error {
         return error;
     }
     Error::new(ErrorKind::Invalid, "list queues").with_message(
-        "RabbitMQ lists queues only over its management API; name the queues, or pass `--admin-url http://HOST:15672` \
+        "RabbitMQ can list queues only through its management API; name the queues, or pass `--admin-url http://HOST:15672` \
          and set WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD",
     )
 }

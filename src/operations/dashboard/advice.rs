@@ -8,35 +8,36 @@ pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
     Some(match verdict {
         Verdict::Stuck(StuckReason::NoConsumer) => (
             "Nothing consumes this queue".into(),
-            "Check that its service runs, and uses this queue and group.",
+            "Check that the service is running, and that it uses this queue and consumer group.",
         ),
         Verdict::Stuck(StuckReason::NoProgress) => (
-            "This queue makes no progress".into(),
-            "Its consumers are paused, hang, or run very long jobs. Their logs have the reason.",
+            "This queue is making no progress".into(),
+            "Its consumers are paused, hung, or running very long jobs. Check their logs for a stall warning.",
         ),
         Verdict::Stuck(StuckReason::Failing) => (
-            "Nearly all calls fail".into(),
-            "A service that the handlers need may be down. The logs of the consumers have the errors.",
+            "Nearly all handler calls are failing".into(),
+            "A service that the handlers depend on may be down. Check the consumer logs for the errors.",
         ),
         Verdict::Stuck(StuckReason::Unsent) => (
-            "The relay cannot send some messages".into(),
-            "Their destination is down or missing. The delayed messages have the errors.",
+            "The outbox relay cannot publish some messages".into(),
+            "Their destination may be down or missing. Open the delayed messages to see the errors.",
         ),
         Verdict::NoAck(time) => (
             format!("No ack for {}", age(time)),
-            "This is normal if jobs take that long. Otherwise, the handlers hang.",
+            "This is normal if your jobs take that long. Otherwise, the handlers may be hung; check the consumer logs.",
         ),
         Verdict::Growing => (
-            "The consumers fall behind".into(),
-            "They are too slow, hang or fail. The broker cannot tell which, so look at their logs.",
+            "The consumers are falling behind".into(),
+            "The backlog is growing, because the handlers are too slow, hung or failing. Check the consumer logs.",
         ),
         Verdict::Unchanged(time) => (
-            format!("No change for {}", age(time)),
-            "The jobs are long, or their handlers hang. The broker cannot tell which, so look at the logs.",
+            format!("The message counts have not changed for {}", age(time)),
+            "The handlers may be hung, or running long jobs. Check the consumer logs.",
         ),
         Verdict::KeyBlocked(time) => (
-            format!("A message has waited for its key for {}", age(time)),
-            "An earlier one with that key is delayed or in flight. Run or delete a delayed one to free the key.",
+            format!("A key has been blocked for {}", age(time)),
+            "Messages are waiting behind a retry or a long job with the same key. If it is a retry, find it among \
+             the delayed messages, and run it now or delete it.",
         ),
         Verdict::Unknown | Verdict::Idle | Verdict::Moving | Verdict::Delayed | Verdict::Storage => {
             return None;

@@ -17,23 +17,25 @@ type Gauge = (&'static str, &'static str);
 
 type Value = fn(&Counts) -> Option<f64>;
 
-const BROKER_UP: Gauge = ("windlass_broker_up", "1 if the broker has answered the last count");
-const QUEUE_UP: Gauge = ("windlass_queue_up", "1 if the queue could be counted");
+const BROKER_UP: Gauge =
+    ("windlass_broker_up", "1 if the broker responded to the last request for queue counts");
+const QUEUE_UP: Gauge = ("windlass_queue_up", "1 if the message counts of the queue could be read");
 const IN: Gauge = ("windlass_queue_in_per_second", "new messages per second, over the last minute");
 const OUT: Gauge =
     ("windlass_queue_out_per_second", "acks and dead letters per second, over the last minute");
 const DEAD: Gauge = ("windlass_queue_dead_per_second", "new dead letters per second, over the last minute");
-const VERDICT: Gauge = ("windlass_queue_verdict", "1 for the current verdict about the queue");
-const ACCURACY: Gauge = ("windlass_queue_accuracy", "1 for the current accuracy of each count");
+const VERDICT: Gauge = ("windlass_queue_verdict", "1, with the current verdict of the queue in a label");
+const ACCURACY: Gauge = ("windlass_queue_accuracy", "1, with the accuracy of each message count in a label");
 
 const OF_COUNTS: [(Gauge, Value); 9] = [
-    (("windlass_queue_ready_messages", "messages that wait for a consumer"), |counts| {
+    (("windlass_queue_ready_messages", "messages waiting for a consumer"), |counts| {
         Some(counts.ready as f64)
     }),
-    (("windlass_queue_delayed_messages", "messages whose delay has not ended"), |counts| {
-        Some(counts.delayed? as f64)
-    }),
-    (("windlass_queue_in_flight_messages", "messages that were fetched and not settled"), |counts| {
+    (
+        ("windlass_queue_delayed_messages", "messages waiting for a retry, or published with a delay"),
+        |counts| Some(counts.delayed? as f64),
+    ),
+    (("windlass_queue_in_flight_messages", "messages that were fetched and are not settled yet"), |counts| {
         Some(counts.in_flight? as f64)
     }),
     (("windlass_queue_dead_messages", "messages in the dead-letter queue"), |counts| {
@@ -56,10 +58,10 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
         ("windlass_queue_oldest_retry_age_seconds", "time since the oldest failed message was published"),
         |counts| counts.oldest_retry.map(seconds),
     ),
-    (("windlass_queue_due_messages", "messages that more consumers could work on"), |counts| {
+    (("windlass_queue_due_messages", "messages that need a consumer now, for autoscaling"), |counts| {
         Some(counts.due() as f64)
     }),
-    (("windlass_queue_has_consumers", "1 if anything consumes the queue"), |counts| {
+    (("windlass_queue_has_consumers", "1 if the queue has a consumer"), |counts| {
         counts.has_consumers.map(f64::from)
     }),
 ];

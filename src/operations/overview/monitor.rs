@@ -106,7 +106,7 @@ impl Board {
                 for (queue, remark) in queues.iter().filter_map(remark).filter(|new| !known.contains(new)) {
                     tracing::warn!(
                         target: "windlass::overview", queue = %Escaped(queue), remark = %Escaped(remark),
-                        "the counts may mislead"
+                        "the queue may need attention; `remark` has the reason"
                     );
                 }
                 self.queues = queues;
@@ -126,7 +126,7 @@ impl Board {
             (self.counted_at, self.took) = (Some(now), pause / 4);
         }
         for error in self.errors().difference(&known) {
-            tracing::warn!(target: "windlass::overview", error = %Escaped(error), "cannot count");
+            tracing::warn!(target: "windlass::overview", error = %Escaped(error), "failed to read the queue counts; retrying at the next scrape or page view");
         }
         let total = self.total();
         history::add(&mut self.totals, total, now);
@@ -171,7 +171,7 @@ impl Board {
         let counts = || self.queues.iter().map(|status| status.counts.as_ref());
         let of_all = counts().find_map(Result::err).filter(|_| counts().all(|counts| counts.is_err()));
         let silence =
-            self.silence(now).map(|time| format!("The broker has not answered for {} s.", time.as_secs()));
+            self.silence(now).map(|time| format!("The broker has not responded for {} s.", time.as_secs()));
         self.failure.as_ref().or(of_all).map(|error| Chain(error).to_string()).or(silence)
     }
 

@@ -111,8 +111,8 @@ impl fmt::Display for StuckReason {
         f.pad(match self {
             Self::NoConsumer => "no consumer",
             Self::NoProgress => "no progress",
-            Self::Failing => "calls fail",
-            Self::Unsent => "relay cannot send",
+            Self::Failing => "handler calls fail",
+            Self::Unsent => "relay cannot publish",
         })
     }
 }
