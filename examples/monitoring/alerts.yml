@@ -31,15 +31,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: No process counts the queues, so their alerts cannot fire
-          description: Check that `windlass metrics` runs, can connect, and is scraped.
+          summary: No queue metrics are being exported, so the other alerts cannot fire
+          description: Check that `windlass metrics` is running, can connect, and is being scraped.
 
       - alert: WindlassBrokerDown
         expr: max by (job, system) (windlass_broker_up) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The broker {{ $labels.system }} does not answer, or refuses to list its queues
+          summary: The broker {{ $labels.system }} is not responding, or refuses to list its queues
           description: The log of the job {{ $labels.job }} has the reason.
 
       - alert: WindlassQueueNotCounted
@@ -48,7 +48,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The queue {{ $labels.queue }} cannot be counted
-          description: It is missing, or a permission is. The log of the job {{ $labels.job }} has the reason.
+          description: The queue or a permission is missing. The log of the job {{ $labels.job }} has the reason.
 
       - alert: WindlassQueueWithoutConsumer
         expr: max by (job, system, queue, group) (windlass_queue_verdict{verdict="no_consumer"}) == 1
@@ -56,7 +56,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Nothing consumes the queue {{ $labels.queue }}
-          description: Check that its service runs, and uses this queue and group.
+          description: Check that the service is running, and that it uses this queue and consumer group.
 
       # Handlers hang, or nearly all calls fail. For jobs of more than 3 minutes, give `windlass metrics` a `--stuck-after`.
       #
@@ -75,15 +75,15 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The consumers of {{ $labels.queue }} finish no messages
-          description: Their handlers hang or fail. Their logs have the reason.
+          summary: The consumers of {{ $labels.queue }} are not finishing any messages
+          description: Their handlers are hung or failing. Check the consumer logs.
 
       - alert: WindlassOutboxStuck
         expr: max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict="unsent"}[2m])) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The relay cannot send some messages of {{ $labels.queue }}
+          summary: The relay cannot publish some messages of {{ $labels.queue }}
           description: Run `windlass messages list --delayed {{ $labels.queue }}` to see the errors.
 
       # Where a broker does not count acks, as SQS, this is also the sign of handlers that hang or fail.
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The backlog of {{ $labels.queue }} keeps growing
-          description: Its consumers are too slow, hang or fail.
+          description: Its consumers are too slow, hung or failing.
 
       # Set this to the longest time that your users accept.
       - alert: WindlassMessagesTooOld
@@ -113,7 +113,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A message of {{ $labels.queue }} is still retried after {{ $value | humanizeDuration }}
+          summary: A message of {{ $labels.queue }} is still being retried after {{ $value | humanizeDuration }}
           description: Run `windlass messages list --delayed {{ $labels.queue }}` to see its error.
 
       # SQS and the quorum queues of RabbitMQ report no age, so this is their sign of consumers that cannot catch up.
@@ -128,7 +128,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The backlog of {{ $labels.queue }} does not shrink
+          summary: The backlog of {{ $labels.queue }} is not shrinking
           description: Add consumers, or find out why they are slow.
 
       # During a redrive, the count can rise or dip for a moment. So both sides take a value that has lasted. The rate also
@@ -152,7 +152,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: A consumer of {{ $labels.queue }} makes no progress ({{ $labels.reason }})
+          summary: A consumer of {{ $labels.queue }} is stalled ({{ $labels.reason }})
           description: Its log has the details.
 
       # The program has asked for the pause, but someone may have forgotten to end it.
@@ -161,7 +161,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A consumer of {{ $labels.queue }} makes no progress ({{ $labels.reason }})
+          summary: A consumer of {{ $labels.queue }} is stalled ({{ $labels.reason }})
           description: Its program has paused it. Resume it, unless that is intended.
 
       - alert: WindlassSettlementsFail
@@ -169,5 +169,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Settlements of {{ $labels.queue }} fail ({{ $labels.kind }})
-          description: These messages are delivered again. The log of the consumer has the errors.
+          summary: Settlements of {{ $labels.queue }} are failing ({{ $labels.kind }})
+          description: These messages will be redelivered. Check the consumer logs for the errors.

@@ -19,15 +19,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: windlass, system: redis}
             exp_annotations:
-              summary: No process counts the queues, so their alerts cannot fire
-              description: Check that `windlass metrics` runs, can connect, and is scraped.
+              summary: No queue metrics are being exported, so the other alerts cannot fire
+              description: Check that `windlass metrics` is running, can connect, and is being scraped.
       - eval_time: 2h
         alertname: WindlassMetricsMissing
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: No process counts the queues, so their alerts cannot fire
-              description: Check that `windlass metrics` runs, can connect, and is scraped.
+              summary: No queue metrics are being exported, so the other alerts cannot fire
+              description: Check that `windlass metrics` is running, can connect, and is being scraped.
 
   - name: the broker is down only if no instance reaches it
     interval: 1m
@@ -45,7 +45,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis}
             exp_annotations:
-              summary: The broker redis does not answer, or refuses to list its queues
+              summary: The broker redis is not responding, or refuses to list its queues
               description: The log of the job windlass has the reason.
 
   - name: a queue cannot be counted
@@ -62,7 +62,7 @@ tests:
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: missing}
             exp_annotations:
               summary: The queue missing cannot be counted
-              description: It is missing, or a permission is. The log of the job windlass has the reason.
+              description: The queue or a permission is missing. The log of the job windlass has the reason.
 
   - name: only a verdict that lasts raises an alert
     interval: 1m
@@ -93,24 +93,24 @@ tests:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: abandoned}
             exp_annotations:
               summary: Nothing consumes the queue abandoned
-              description: Check that its service runs, and uses this queue and group.
+              description: Check that the service is running, and that it uses this queue and consumer group.
       - eval_time: 6m
         alertname: WindlassQueueStuck
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: hung}
             exp_annotations:
-              summary: The consumers of hung finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of hung are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: failing}
             exp_annotations:
-              summary: The consumers of failing finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of failing are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
       - eval_time: 6m
         alertname: WindlassOutboxStuck
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: outbox}
             exp_annotations:
-              summary: The relay cannot send some messages of outbox
+              summary: The relay cannot publish some messages of outbox
               description: Run `windlass messages list --delayed outbox` to see the errors.
       - eval_time: 11m
         alertname: WindlassQueueFallingBehind
@@ -118,7 +118,7 @@ tests:
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: behind}
             exp_annotations:
               summary: The backlog of behind keeps growing
-              description: Its consumers are too slow, hang or fail.
+              description: Its consumers are too slow, hung or failing.
 
   - name: a long job gets more time only while its consumers export metrics and report no stall
     interval: 1m
@@ -161,35 +161,35 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: stalled}
             exp_annotations:
-              summary: The consumers of stalled finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of stalled are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: vanished}
             exp_annotations:
-              summary: The consumers of vanished finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of vanished are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: renamed}
             exp_annotations:
-              summary: The consumers of renamed finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of renamed are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
       - eval_time: 29m
         alertname: WindlassQueueStuck
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: long}
             exp_annotations:
-              summary: The consumers of long finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of long are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: stalled}
             exp_annotations:
-              summary: The consumers of stalled finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of stalled are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: vanished}
             exp_annotations:
-              summary: The consumers of vanished finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of vanished are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: renamed}
             exp_annotations:
-              summary: The consumers of renamed finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of renamed are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
 
   - name: postponements are no outage, unless calls also fail
     interval: 1m
@@ -214,8 +214,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: mixed}
             exp_annotations:
-              summary: The consumers of mixed finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of mixed are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
 
   - name: a rate limit excuses its own queue, but no other group
     interval: 1m
@@ -244,8 +244,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis, queue: shared, group: audit}
             exp_annotations:
-              summary: The consumers of shared finish no messages
-              description: Their handlers hang or fail. Their logs have the reason.
+              summary: The consumers of shared are not finishing any messages
+              description: Their handlers are hung or failing. Check the consumer logs.
       - eval_time: 20m
         alertname: WindlassMessagesTooOld
         exp_alerts:
@@ -297,7 +297,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: orders}
             exp_annotations:
-              summary: A message of orders is still retried after 3h 0m 0s
+              summary: A message of orders is still being retried after 3h 0m 0s
               description: Run `windlass messages list --delayed orders` to see its error.
 
   - name: a large backlog is fine while it shrinks
@@ -323,15 +323,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: flat}
             exp_annotations:
-              summary: The backlog of flat does not shrink
+              summary: The backlog of flat is not shrinking
               description: Add consumers, or find out why they are slow.
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: growing}
             exp_annotations:
-              summary: The backlog of growing does not shrink
+              summary: The backlog of growing is not shrinking
               description: Add consumers, or find out why they are slow.
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: standing}
             exp_annotations:
-              summary: The backlog of standing does not shrink
+              summary: The backlog of standing is not shrinking
               description: Add consumers, or find out why they are slow.
 
   - name: only new dead letters raise an alert
@@ -373,7 +373,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, queue: orders, reason: workers_busy}
             exp_annotations:
-              summary: A consumer of orders makes no progress (workers_busy)
+              summary: A consumer of orders is stalled (workers_busy)
               description: Its log has the details.
       - eval_time: 11m
         alertname: WindlassConsumerStalled
@@ -394,11 +394,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, queue: down, reason: suspected_outage}
             exp_annotations:
-              summary: A consumer of down makes no progress (suspected_outage)
+              summary: A consumer of down is stalled (suspected_outage)
               description: Its log has the details.
           - exp_labels: {severity: warning, job: shop, queue: paused, reason: paused}
             exp_annotations:
-              summary: A consumer of paused makes no progress (paused)
+              summary: A consumer of paused is stalled (paused)
               description: Its program has paused it. Resume it, unless that is intended.
 
   - name: only settlements that keep failing raise an alert
@@ -414,5 +414,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: windlass, queue: orders, kind: stale}
             exp_annotations:
-              summary: Settlements of orders fail (stale)
-              description: These messages are delivered again. The log of the consumer has the errors.
+              summary: Settlements of orders are failing (stale)
+              description: These messages will be redelivered. Check the consumer logs for the errors.
