@@ -169,6 +169,10 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) delay: Option<Duration>,
 
+    /// Start at this line of the input, to resume an interrupted publish [default: 1]
+    #[arg(long, value_name = "NUMBER", conflicts_with = "message", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) start_line: Option<u64>,
+
     /// The size of the longest line [default: 32 MiB]
     #[arg(long, value_name = "BYTES", conflicts_with = "message")]
     pub(crate) max_line_bytes: Option<usize>,

@@ -27,7 +27,7 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
     if command.dry_run {
         check_destination(broker, &command.queue).await?;
     }
-    let Imported { published, bad_lines, .. } = match &command.message {
+    let Imported { published, bad_lines, next_line, .. } = match &command.message {
         Some(body) => publish_one(broker, command, body).await?,
         None => publish_lines(broker, command).await?,
     };
@@ -36,8 +36,17 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
     if bad_lines > 0 {
         text += &format!("\n{} left out", several(bad_lines, "bad line"));
     }
-    let json = json!({ "published": published, "bad_lines": bad_lines, "dry_run": command.dry_run });
-    Ok(Output::new(text, json).exit_if(bad_lines > 0, Exit::Invalid))
+    let mut json = json!({ "published": published, "bad_lines": bad_lines, "dry_run": command.dry_run });
+    if let Some(line) = next_line {
+        json["next_line"] = line.into();
+        text += &format!("\nstopped before line {line}");
+        // After a dry run, the earlier lines still have to be published.
+        if !command.dry_run {
+            text += &format!("; to resume, run the command on the same input with `--start-line {line}`");
+        }
+    }
+    let output = Output::new(text, json).exit_if(bad_lines > 0, Exit::Invalid);
+    Ok(output.exit_if(next_line.is_some(), Exit::Incomplete))
 }
 
 async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<Imported> {
@@ -82,7 +91,8 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
         }
         None => redirected_input(),
     };
-    let mut import = Import::new(broker, &command.queue);
+    let mut import = Import::new(broker, &command.queue).until(stop_signal().cancelled_owned());
+    import = command.start_line.into_iter().fold(import, Import::start_line);
     import = command.headers.iter().fold(import, |import, (name, value)| import.header(name, &**value));
     import = command.key.iter().fold(import, Import::key);
     import = command.max_line_bytes.into_iter().fold(import, Import::max_line_bytes);

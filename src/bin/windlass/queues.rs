@@ -10,7 +10,7 @@ use windlass::{Broker, Error, ErrorKind, Result};
 
 use super::args::{Convert, Create};
 use super::files;
-use super::terminal::{Output, printable};
+use super::terminal::{Exit, Output, printable, stop_signal};
 
 pub(crate) async fn create(
     broker: &Broker,
@@ -74,7 +74,13 @@ async fn declare(broker: &Broker, file: &Path) -> Result<Output> {
 }
 
 pub(crate) async fn convert(broker: &Broker, Convert { queue, max_per_key, .. }: &Convert) -> Result<Output> {
-    broker.convert_queue(queue, *max_per_key).await?;
+    let conversion = broker.convert_queue(queue, *max_per_key);
+    if stop_signal().run_until_cancelled(conversion).await.transpose()?.is_none() {
+        return Ok(interrupted(
+            "the conversion was interrupted; no message is lost, but consumers may receive nothing until you run \
+             this command again",
+        ));
+    }
     let name = printable(queue);
     let text = match max_per_key {
         Some(limit) => format!("queue {name} is keyed, with at most {limit} in flight for each key"),
@@ -84,9 +90,14 @@ pub(crate) async fn convert(broker: &Broker, Convert { queue, max_per_key, .. }:
 }
 
 pub(crate) async fn migrate(broker: &Broker, lock_wait: Option<Duration>) -> Result<Output> {
-    let migration = match lock_wait {
-        Some(lock_wait) => broker.migrate_with_lock_wait(lock_wait).await?,
-        None => broker.migrate().await?,
+    let migrating = async {
+        match lock_wait {
+            Some(lock_wait) => broker.migrate_with_lock_wait(lock_wait).await,
+            None => broker.migrate().await,
+        }
+    };
+    let Some(migration) = stop_signal().run_until_cancelled(migrating).await.transpose()? else {
+        return Ok(interrupted("the migration was interrupted; run this command again to complete it"));
     };
     let Some(Migration { from, to, has_changed, remaining_steps, .. }) = migration else {
         return Ok(Output::new("this broker has no schema to migrate", json!({ "from": null, "to": null })));
@@ -98,6 +109,10 @@ pub(crate) async fn migrate(broker: &Broker, lock_wait: Option<Duration>) -> Res
         _ => format!("the schema is up to date, at version {to}"),
     };
     Ok(Output::new(text, json!({ "from": from, "to": to })).with_notes(remaining_steps))
+}
+
+fn interrupted(text: &str) -> Output {
+    Output { exit: Exit::Incomplete, ..Output::default() }.with_notes([text.to_owned()])
 }
 
 /// Adds a similar name to the error for a missing queue, if the broker lists one.

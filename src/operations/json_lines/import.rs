@@ -1,10 +1,12 @@
 //! Publishes the lines of a file.
 
 use std::fmt;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc;
+use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::{SinkExt, Stream, StreamExt};
 use tokio::io::AsyncBufRead;
 
@@ -30,6 +32,8 @@ pub struct Import {
     key: Option<String>,
     delay: Option<Duration>,
     max_line_bytes: usize,
+    start_line: u64,
+    stop: Shared<BoxFuture<'static, ()>>,
     on_bad_line: Arc<dyn Fn(&Error) + Send + Sync>,
 }
 
@@ -41,6 +45,8 @@ pub struct Imported {
     pub published: u64,
     /// Lines that are invalid or too long, or whose message the broker refuses.
     pub bad_lines: u64,
+    /// The number of the line at which to [resume](Import::start_line), if the import was [stopped](Import::until).
+    pub next_line: Option<u64>,
 }
 
 impl Import {
@@ -53,6 +59,8 @@ impl Import {
             key: None,
             delay: None,
             max_line_bytes: 32 << 20,
+            start_line: 1,
+            stop: pending().boxed().shared(),
             on_bad_line: Arc::new(|_| {}),
         }
     }
@@ -77,6 +85,19 @@ impl Import {
     pub fn max_line_bytes(mut self, bytes: usize) -> Self {
         self.max_line_bytes = bytes;
         self
+    }
+
+    /// Skips the lines before this one, to resume an import. The first line is 1, and empty lines count.
+    pub fn start_line(self, number: u64) -> Self {
+        Self { start_line: number, ..self }
+    }
+
+    /// Stops reading when `stop` completes, and waits for the results of the lines that were already read.
+    ///
+    /// An import that [starts](Self::start_line) at [`Imported::next_line`] then publishes the rest, without a gap or a
+    /// duplicate.
+    pub fn until(self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { stop: stop.boxed().shared(), ..self }
     }
 
     /// Sets a function that receives the error of each bad line. The error names the number of the line.
@@ -132,20 +153,37 @@ impl Import {
             Ok(imported)
         };
         // After an error of the input, the earlier lines are still published.
-        let reading = async { Ok(self.read_all(input, sender).await) };
+        let reading = async {
+            let mut read = Imported { next_line: Some(self.start_line), ..Imported::default() };
+            Ok(tokio::select! {
+                biased;
+                () = self.stop.clone() => Ok(read),
+                ended = self.read_all(input, sender, &mut read) => ended.map(|()| Imported { next_line: None, ..read }),
+            })
+        };
         let (read, imported) = tokio::try_join!(reading, publishing)?;
-        read.map(|unreadable| Imported { bad_lines: imported.bad_lines + unreadable, ..imported })
+        read.map(|read| Imported {
+            published: imported.published,
+            bad_lines: imported.bad_lines + read.bad_lines,
+            next_line: read.next_line,
+        })
     }
 
-    /// Returns the number of lines that cannot be read.
+    /// Records the unreadable lines and the next line in `read`. Cancel safe: each line before that one has been passed on
+    /// or reported, and no later one has.
     async fn read_all(
         &self,
         input: impl AsyncBufRead + Unpin,
         mut sender: mpsc::Sender<(Message, u64)>,
-    ) -> Result<u64> {
+        read: &mut Imported,
+    ) -> Result<()> {
         let mut lines = Lines::new(input, self.max_line_bytes);
-        let (mut unreadable, mut in_a_row, mut has_copies) = (0, 0, false);
+        let mut in_a_row = 0;
+        let mut has_copies = false;
         while let Some(line @ Line { number, .. }) = lines.next().await? {
+            if number < self.start_line {
+                continue;
+            }
             match self.message(&line) {
                 Ok(message) => {
                     in_a_row = 0;
@@ -159,12 +197,13 @@ impl Import {
                 }
                 Err(error) => {
                     lines.refuse_continued(&line).await?;
-                    unreadable += 1;
+                    read.bad_lines += 1;
                     self.report(error, number, &mut in_a_row)?;
                 }
             }
+            read.next_line = Some(number + 1);
         }
-        Ok(unreadable)
+        Ok(())
     }
 
     fn message(&self, line: &Line) -> Result<Message> {
