@@ -18,6 +18,7 @@ const MAX_KIND_BYTES: usize = 255;
 pub(super) struct Conditions {
     pub(super) ids: Vec<String>,
     pub(super) kinds: Vec<String>,
+    pub(super) keys: Vec<String>,
     pub(super) errors: Vec<String>,
     /// Each name is a separate condition.
     pub(super) headers: Vec<(String, Option<String>)>,
@@ -34,6 +35,7 @@ impl Conditions {
     ) -> bool {
         any_or_none(&self.ids, |id| id == message.id())
             && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(shorten(kind)))
+            && any_or_none(&self.keys, |key| has_key(message, key))
             && any_or_none(&self.errors, |text| error.is_some_and(|error| wording::contains(error, text)))
             && self.matches_headers(message)
             && self.fingerprints.as_ref().is_none_or(|known| known.contains(&fingerprint(message)))
@@ -52,6 +54,11 @@ impl Conditions {
 
 pub(super) fn any_or_none<T>(values: &[T], matches: impl Fn(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(matches)
+}
+
+/// In an outbox, the status of the queue names a key together with its destination, so that form matches, too.
+fn has_key(message: &Message, key: &str) -> bool {
+    message.key().as_deref() == Some(key) || message.key_in_queue().as_deref() == Some(key)
 }
 
 /// Returns the kind that a router has recorded, or else the one that the publisher has set.

@@ -160,6 +160,12 @@ impl DeadLetters {
         self
     }
 
+    /// Selects dead letters with this [key](crate::Message::with_key). Call it again to add another key.
+    pub fn key(mut self, key: impl ToString) -> Self {
+        self.filter.conditions.keys.push(key.to_string());
+        self
+    }
+
     /// Selects the message with this id. Call it again to add another id.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.filter.conditions.ids.push(id.into());

@@ -120,6 +120,13 @@ impl WaitingMessages {
         self
     }
 
+    /// Selects messages with this [key](Message::with_key), such as one of the
+    /// [busiest keys](crate::overview::QueueStatus::busiest_keys). Call it again to add another key.
+    pub fn key(mut self, key: impl ToString) -> Self {
+        self.conditions.keys.push(key.to_string());
+        self
+    }
+
     /// Selects messages whose [last error](WaitingMessage::last_error) contains this text. Call it again to add another text.
     pub fn error_contains(mut self, text: impl Into<String>) -> Self {
         self.conditions.errors.push(text.into());

@@ -13,7 +13,7 @@ use super::args::live::{Messages, Selection, filtered};
 use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
-use super::terminal::{self, Exit, Output, Progress, age, agrees, cell, note, printable, stop_signal, table};
+use super::terminal::{self, Exit, Output, Progress, age, agrees, cell, note, printable, sparse_table, stop_signal};
 use super::views;
 
 /// The texts of a repair.
@@ -184,9 +184,9 @@ fn list_in_flight(all: &[WaitingMessage], shown: &[Shown]) -> String {
             (None, Some(time)) => format!("at most {}", age_of(time)),
             (None, None) => "?".into(),
         };
-        [views::id(message), held, preview(shown)]
+        [views::id(message), views::key(message), held, preview(shown)]
     });
-    table(["id", "in flight for", "body"], rows)
+    sparse_table(&["key"], ["id", "key", "in flight for", "body"], rows)
 }
 
 fn age_of(time: SystemTime) -> String {
@@ -197,6 +197,7 @@ fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
     let rows = all.iter().zip(shown).map(|(waiting @ WaitingMessage { message, .. }, shown)| {
         [
             views::id(message),
+            views::key(message),
             if waiting.is_delayed { "delayed" } else { "ready" }.into(),
             due(waiting),
             message.attempt().to_string(),
@@ -204,7 +205,7 @@ fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
             preview(shown),
         ]
     });
-    table(["id", "state", "due", "attempt", "last error", "body"], rows)
+    sparse_table(&["key"], ["id", "key", "state", "due", "attempt", "last error", "body"], rows)
 }
 
 fn preview(shown: &Shown) -> String {

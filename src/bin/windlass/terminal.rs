@@ -170,9 +170,22 @@ pub(crate) fn table<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
+    sparse_table(&[], header, rows)
+}
+
+/// Like [`table`], but leaves out each of the `optional` columns in which all rows have `-`.
+pub(crate) fn sparse_table<const N: usize>(
+    optional: &[&str],
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let rows = Vec::from_iter(rows);
+    let columns = Vec::from_iter((0..N).filter(|&column| {
+        !optional.contains(&header[column]) || rows.iter().any(|row| row[column] != "-")
+    }));
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header.map(printable));
-    table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
+    table.load_preset(presets::NOTHING).set_header(columns.iter().map(|&column| printable(header[column])));
+    table.add_rows(rows.iter().map(|row| columns.iter().map(|&column| printable(&row[column]))));
     table.trim_fmt()
 }
 

@@ -12,7 +12,7 @@ use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
 use super::bodies::{self, Decoded, Plain, Shown};
-use super::terminal::{Output, age, amount, printable, shorten, table};
+use super::terminal::{Output, age, amount, printable, shorten, sparse_table, table};
 
 /// The number of groups in a table.
 const MAX_GROUPS: usize = 30;
@@ -32,6 +32,11 @@ pub(crate) fn id(message: &Message) -> String {
     shorten(message.id(), 256)
 }
 
+/// Returns the key as a cell of a table. It is as long as in `status`.
+pub(crate) fn key(message: &Message) -> String {
+    message.key().map_or("-".into(), |key| shorten(&key, 80))
+}
+
 /// Returns the kind by which `--kind` selects a dead letter.
 fn kind(message: &Message) -> Option<String> {
     let recorded = DeadLetter::of(message).and_then(|letter| letter.cause.kind().map(str::to_owned));
@@ -45,20 +50,14 @@ pub(crate) fn list(messages: &[Shown]) -> String {
         let cell = |text: &dyn Fn(&DeadLetter) -> String| letter.as_ref().map_or("-".to_owned(), text);
         [
             id(message),
+            key(message),
             kind(message).map_or("-".into(), |kind| shorten(&kind, 60)),
             cell(&|letter| shorten(&letter.cause.to_string(), 60)),
             cell(&|letter| letter.attempts.to_string()),
             cell(&|letter| age_of(Some(letter.at))),
         ]
     });
-    if messages.iter().any(|shown| kind(&shown.message).is_some()) {
-        table(["id", "kind", "cause", "attempts", "age"], rows)
-    } else {
-        table(
-            ["id", "cause", "attempts", "age"],
-            rows.map(|[id, _, cause, attempts, age]| [id, cause, attempts, age]),
-        )
-    }
+    sparse_table(&["key", "kind"], ["id", "key", "kind", "cause", "attempts", "age"], rows)
 }
 
 /// Shows the facts, the headers and the body of each message. Those of a dead letter include its reason.
@@ -133,12 +132,7 @@ pub(crate) fn groups(groups: &[CauseGroup]) -> String {
             kinds(group),
         ]
     });
-    let mut text = if shown.iter().any(|group| !group.kinds.is_empty()) {
-        table(["count", "cause", "last error", "oldest", "newest", "kinds"], rows)
-    } else {
-        let rows = rows.map(|[count, cause, error, oldest, newest, _]| [count, cause, error, oldest, newest]);
-        table(["count", "cause", "last error", "oldest", "newest"], rows)
-    };
+    let mut text = sparse_table(&["kinds"], ["count", "cause", "last error", "oldest", "newest", "kinds"], rows);
     if !others.is_empty() {
         let count: u64 = others.iter().map(|group| group.count).sum();
         text += &format!("\n and {count} in {} smaller groups; `--json` shows all", others.len());
@@ -203,6 +197,9 @@ pub(crate) fn content_to_json(shown: &Shown) -> Value {
     });
     if let Some(kind) = kind(message) {
         json["kind"] = kind.into();
+    }
+    if let Some(key) = message.key() {
+        json["key"] = key.into();
     }
     match &shown.plain {
         Some(Ok(Plain { start, bytes })) => {

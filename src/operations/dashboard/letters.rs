@@ -43,6 +43,8 @@ struct Found {
     summary: Summary,
     /// True if a match has a kind.
     has_kinds: bool,
+    /// True if a row has a key.
+    has_keys: bool,
     groups: Groups,
     rows: Vec<Row>,
     /// The positions of the rows among the matches.
@@ -83,6 +85,7 @@ struct Row {
     /// Selects only this dead letter.
     only: Selection,
     id: String,
+    key: String,
     kind: String,
     cause: String,
     error: String,
@@ -164,6 +167,7 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
     Ok(Found {
         summary,
         has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
+        has_keys: rows.iter().any(|row| !row.key.is_empty()),
         groups: Groups::new(&breakdown, Some(selection), now),
         rows,
         range: format!(
@@ -201,6 +205,7 @@ impl Row {
         Self {
             only: all.only(message),
             id: text::id(message, 60),
+            key: start(&message.key().unwrap_or_default(), 60),
             kind: start(kind_of(message, letter).unwrap_or_default(), 60),
             cause: start(letter.map_or("no readable reason", |letter| letter.cause.code()), 128),
             error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),

@@ -38,8 +38,8 @@ pub(super) struct Cards {
     warning: Option<(String, &'static str)>,
     remark: Option<String>,
     max_per_key: Option<usize>,
-    /// Each with its number of messages.
-    busiest_keys: Vec<(String, String)>,
+    /// Each with its number of messages, and the URL that lists them.
+    busiest_keys: Vec<(String, String, Option<String>)>,
     note: String,
     cards: Vec<Card>,
 }
@@ -160,7 +160,7 @@ impl Cards {
             cards.busiest_keys = status
                 .busiest_keys
                 .iter()
-                .map(|(key, count)| (Escaped(key).to_string(), number(*count)))
+                .map(|(key, count)| (Escaped(key).to_string(), number(*count), selection.url_of_key(key)))
                 .collect();
             let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
             let consumers = counts.has_consumers.filter(|_| status.stuck.is_none());

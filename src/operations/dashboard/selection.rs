@@ -14,7 +14,7 @@ use crate::overview::Overview;
 /// The number of messages on a page.
 pub(super) const ROWS: u64 = 25;
 
-/// The length of the longest id in a URL. A page has many URLs.
+/// The length of the longest id or key in a URL. A page has many URLs.
 const LONGEST_ID: usize = 256;
 
 /// A list of waiting messages.
@@ -55,6 +55,7 @@ pub(super) struct Selection {
     pub(super) cause: String,
     /// The kind of the message. Released URLs use the name `kind` for a group.
     pub(super) message_kind: String,
+    pub(super) key: String,
     pub(super) error: String,
     /// `name` or `name=value`.
     pub(super) header: String,
@@ -95,6 +96,12 @@ impl Selection {
         Self { id: id.into(), letter: Some(fingerprint(message)), ..self.clone() }
     }
 
+    /// Returns the URL that lists the ready messages with this key, unless the key is too long for one.
+    pub(super) fn url_of_key(&self, key: &str) -> Option<String> {
+        (1..=LONGEST_ID).contains(&key.len())
+            .then(|| Self { key: key.into(), ..self.of_list(Some(List::Ready)) }.list_url())
+    }
+
     pub(super) fn reversed(&self) -> Self {
         Self { oldest_first: !self.oldest_first, skip: 0, ..self.clone() }
     }
@@ -130,6 +137,7 @@ impl Selection {
         Conditions {
             ids: list(&self.id),
             kinds: list(&self.message_kind),
+            keys: list(&self.key),
             errors: list(&self.error),
             headers: given(&self.header).map(header).into_iter().collect(),
             texts: list(&self.text),
@@ -167,12 +175,13 @@ impl Selection {
     /// Returns the relative URL of a page for this selection.
     pub(super) fn url(&self, page: &str) -> String {
         let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
-        let fields: [(&str, &str); 13] = [
+        let fields: [(&str, &str); 14] = [
             ("name", &self.name),
             ("group", &self.group),
             ("list", self.list_name()),
             ("cause", &self.cause),
             ("message_kind", &self.message_kind),
+            ("key", &self.key),
             ("error", &self.error),
             ("header", &self.header),
             ("text", &self.text),

@@ -49,6 +49,7 @@ impl WaitingPage {
 
 struct Found {
     rows: Vec<Row>,
+    has_keys: bool,
     has_errors: bool,
     caveats: Vec<String>,
     range: String,
@@ -59,6 +60,7 @@ struct Found {
 struct Row {
     url: String,
     id: String,
+    key: String,
     kind: String,
     body: String,
     error: String,
@@ -101,6 +103,7 @@ async fn find(app: &App, selection: &Selection) -> Result<Found> {
     let page = |skip| Selection { skip, ..selection.clone() }.list_url();
     Ok(Found {
         caveats: selection.waiting(&app.overview).caveats().await?,
+        has_keys: rows.iter().any(|row| !row.key.is_empty()),
         has_errors: rows.iter().any(|row| !row.error.is_empty()),
         range: format!("{} to {}", number(skip.saturating_add(1)), number(position)),
         previous: (skip > 0).then(|| page(skip.min(position).saturating_sub(ROWS))),
@@ -176,6 +179,7 @@ impl Row {
         Self {
             url: all.only(message).url("message"),
             id: text::id(message, 60),
+            key: start(&message.key().unwrap_or_default(), 60),
             kind: start(message.kind().unwrap_or_default(), 60),
             body: preview(message),
             error: start(last_error.as_deref().unwrap_or_default(), 160),

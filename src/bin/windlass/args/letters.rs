@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use super::{Consent, Filter, parse_header};
 
 /// The options that select dead letters.
-const FILTERS: [&str; 9] =
-    ["causes", "kinds", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
+const FILTERS: [&str; 10] =
+    ["causes", "kinds", "keys", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dlq {

@@ -4,7 +4,7 @@ use clap::builder::NonEmptyStringValueParser as Text;
 use clap::{ArgGroup, Args, Subcommand};
 
 /// The options that select waiting messages.
-const FILTERS: [&str; 8] = ["kinds", "errors", "ids", "headers", "texts", "limit", "ready", "delayed"];
+const FILTERS: [&str; 9] = ["kinds", "keys", "errors", "ids", "headers", "texts", "limit", "ready", "delayed"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Messages {
@@ -76,6 +76,10 @@ pub(crate) struct Filter {
     #[arg(long = "kind", value_name = "KIND", value_parser = Text::new())]
     pub(crate) kinds: Vec<String>,
 
+    /// Select messages with this key, as shown by `status`. Can be repeated
+    #[arg(long = "key", value_name = "KEY", value_parser = Text::new())]
+    pub(crate) keys: Vec<String>,
+
     /// Only messages whose last error contains this text. Can be repeated
     #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]
     pub(crate) errors: Vec<String>,
@@ -102,6 +106,7 @@ macro_rules! filtered {
     ($selected:expr, $filter:expr) => {{
         let filter = $filter;
         let selected = filter.kinds.iter().fold($selected, |selected, kind| selected.kind(kind));
+        let selected = filter.keys.iter().fold(selected, |selected, key| selected.key(key));
         let selected = filter.errors.iter().fold(selected, |selected, text| selected.error_contains(text));
         let selected = filter.ids.iter().fold(selected, |selected, id| selected.id(id));
         let selected = filter.texts.iter().fold(selected, |selected, text| selected.body_contains(text));
