@@ -108,6 +108,8 @@ pub struct DeadLetters {
     /// The time from which ages count, if it is not the start of the command.
     now: Option<SystemTime>,
     limit: usize,
+    /// The number of dead letters after which a scan ends, whether they match or not.
+    sample: Option<usize>,
     is_newest_first: bool,
     includes_unknown_origin: bool,
     edit: Option<Edit>,
@@ -126,6 +128,7 @@ impl DeadLetters {
             filter: Filter::default(),
             now: None,
             limit: usize::MAX,
+            sample: None,
             is_newest_first: false,
             includes_unknown_origin: false,
             edit: None,
@@ -208,6 +211,12 @@ impl DeadLetters {
     pub(super) fn exactly(mut self, group: Option<u64>, conditions: super::conditions::Conditions) -> Self {
         (self.filter.group, self.filter.conditions) = (group, conditions);
         self
+    }
+
+    /// Lets a scan read only the first dead letters: this many, or fewer if they are large.
+    #[cfg(feature = "dashboard")]
+    pub(super) fn sample(self, count: usize) -> Self {
+        Self { sample: Some(count), ..self }
     }
 
     /// Selects messages that were dead-lettered at least this long ago.
@@ -386,6 +395,8 @@ pub struct Summary {
     /// True if the command ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,
     pub(super) accuracy: Accuracy,
+    /// True if a scan ended early because its sample was full.
+    pub(super) is_sample: bool,
 }
 
 impl Summary {

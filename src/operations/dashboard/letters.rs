@@ -22,6 +22,12 @@ use crate::operations::conditions::kind_of;
 use crate::overview::QueueStatus;
 use crate::source::DeadLetter;
 
+/// The number of dead letters that a page reads, unless the user asks for all.
+const SAMPLE: usize = 10_000;
+
+/// The same on RabbitMQ and SQS, which can show a message only by delivering it.
+const DELIVERED_SAMPLE: usize = 1_000;
+
 /// The number of groups on a page.
 const GROUPS: usize = 20;
 
@@ -140,25 +146,36 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
     Ok(render(&QueuePage { frame: app.frame(), selection, cards, job: job.map(|job| job.url("job")), found }))
 }
 
-/// Counts all matches and keeps one page of them, in one scan.
+/// Counts the matches and keeps one page of them, in one scan.
+///
+/// A scan starts at the oldest dead letter. So a sample lacks the newest ones, and is shown in the order of the queue.
 async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<Found> {
     let (all, skip, now) = (selection.all(), selection.skip, app.monitor.clock.wall());
     let (page, oldest_first) = (skip..skip.saturating_add(ROWS), selection.oldest_first);
+    let sample = match app.overview.broker.live_facts().no_listing {
+        _ if selection.read_all => None,
+        Some(_) => Some(DELIVERED_SAMPLE),
+        None => Some(SAMPLE),
+    };
     let read = |letters: DeadLetters| async move {
+        let letters = sample.into_iter().fold(letters, DeadLetters::sample);
         let (mut tally, mut rows, mut position) = (Tally::default(), Vec::new(), 0);
         let mut newest = Newest::new(page.end.try_into().unwrap_or(usize::MAX));
         let note = |message| {
             tally.add(&message);
             if !oldest_first {
                 newest.add(&message, Row::new(&message, &all, now));
-            } else if page.contains(&position) {
+            }
+            if page.contains(&position) {
                 rows.push(Row::new(&message, &all, now));
             }
             position += 1;
             ControlFlow::Continue(())
         };
         let summary = letters.scan(note).await?;
-        rows.extend(newest.finish().skip(skip.try_into().unwrap_or(usize::MAX)));
+        if !oldest_first && !summary.is_sample {
+            rows = newest.finish().skip(skip.try_into().unwrap_or(usize::MAX)).collect();
+        }
         Ok((tally.finish(summary), rows))
     };
     let (breakdown, rows) = app.look(status, selection, read).await?;

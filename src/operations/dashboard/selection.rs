@@ -69,6 +69,8 @@ pub(super) struct Selection {
     pub(super) skip: u64,
     /// True if dead letters are shown in the order of their queue, and not the newest first.
     pub(super) oldest_first: bool,
+    /// True if the page reads all dead letters, however long that takes.
+    pub(super) read_all: bool,
 }
 
 impl Selection {
@@ -106,8 +108,16 @@ impl Selection {
         Self { oldest_first: !self.oldest_first, skip: 0, ..self.clone() }
     }
 
+    pub(super) fn newest_first(&self) -> Self {
+        Self { oldest_first: false, ..self.clone() }
+    }
+
+    pub(super) fn reading_all(&self) -> Self {
+        Self { read_all: true, skip: 0, ..self.clone() }
+    }
+
     pub(super) fn has_filter(&self) -> bool {
-        *self != Self { skip: self.skip, oldest_first: self.oldest_first, ..self.all() }
+        *self != Self { skip: self.skip, oldest_first: self.oldest_first, read_all: self.read_all, ..self.all() }
     }
 
     pub(super) fn is_delayed(&self) -> bool {
@@ -175,7 +185,7 @@ impl Selection {
     /// Returns the relative URL of a page for this selection.
     pub(super) fn url(&self, page: &str) -> String {
         let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
-        let fields: [(&str, &str); 14] = [
+        let fields: [(&str, &str); 15] = [
             ("name", &self.name),
             ("group", &self.group),
             ("list", self.list_name()),
@@ -190,6 +200,7 @@ impl Selection {
             ("letter", &number(self.letter)),
             ("skip", &number(Some(self.skip).filter(|skip| *skip > 0))),
             ("oldest_first", if self.oldest_first { "true" } else { "" }),
+            ("read_all", if self.read_all { "true" } else { "" }),
         ];
         let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
         let fields =

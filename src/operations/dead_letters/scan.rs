@@ -11,7 +11,7 @@ use super::filter::Verdict;
 use super::newest::Newest;
 use super::stock::Stock;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Key, Part, Visitor};
+use crate::broker::{Accuracy, Key, Part, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -22,6 +22,9 @@ const UNCOUNTED: u64 = 10_000;
 
 /// If a count lags, the queue has no order either. A scan then ends after this many new dead letters in a row.
 const NEW_IN_A_ROW: u32 = 100;
+
+/// The size of the dead letters at which a sample is full.
+const SAMPLE_BYTES: usize = 64 << 20;
 
 impl DeadLetters {
     /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`]
@@ -145,7 +148,8 @@ impl DeadLetters {
         let mut summary = stock.summary();
         let mut new_in_a_row = 0;
         let mut is_satisfied = self.limit == 0;
-        let mut judge = |message, key| {
+        let mut bytes = 0_usize;
+        let mut judge = |message: Message, key| {
             // A count can lag, so it is not the end by itself. But a scan must not follow new dead letters for ever.
             if counted.is_some() && summary.seen() >= total {
                 let is_new = DeadLetter::of(&message).is_some_and(|letter| letter.at > selector.now);
@@ -159,6 +163,7 @@ impl DeadLetters {
                     return ControlFlow::Break(());
                 }
             }
+            bytes = bytes.saturating_add(message.size());
             let verdict = selector.judge(&message);
             summary.left_behind += u64::from(selector.leaves_behind(&message, verdict));
             match verdict {
@@ -171,7 +176,16 @@ impl DeadLetters {
             }
             summary.total = summary.total.max(summary.seen());
             (self.on_progress)(&summary);
-            summary.ended_early = !is_satisfied && self.stop.clone().now_or_never().is_some();
+            if self.sample.is_some_and(|count| summary.seen() >= count as u64 || bytes >= SAMPLE_BYTES) {
+                summary.is_sample = summary.seen() < total;
+                // Only an exact count shows that the sample was the whole queue.
+                if !summary.is_sample && (counted.is_none() || stock.lags) {
+                    summary.is_sample = true;
+                    summary.accuracy = Accuracy::Unknown;
+                }
+            }
+            summary.ended_early =
+                !is_satisfied && (summary.is_sample || self.stop.clone().now_or_never().is_some());
             if is_satisfied || summary.ended_early {
                 ControlFlow::Break(())
             } else {
@@ -182,7 +196,7 @@ impl DeadLetters {
         let selects_all =
             self.filter.is_empty() && !location.may_be_shared && action != Some(Action::Redrive);
         let limit = if selects_all || self.limit == 0 { self.limit } else { usize::MAX };
-        let visitor = Visitor::new(Part::Browsed, limit, &mut judge);
+        let visitor = Visitor::new(Part::Browsed, limit.min(self.sample.unwrap_or(usize::MAX)), &mut judge);
         self.broker.backend("browse")?.scan(&location.queue, &location.options, visitor).await?;
         if is_satisfied || summary.ended_early {
             return Ok(summary);
