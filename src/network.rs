@@ -3,6 +3,7 @@
 #[cfg(feature = "_http")]
 pub(crate) mod http;
 pub(crate) mod passwords;
+pub(crate) mod small_file;
 #[cfg(feature = "_socket")]
 pub(crate) mod socket;
 #[cfg(feature = "_tls")]

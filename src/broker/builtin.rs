@@ -43,6 +43,11 @@ pub(crate) trait PrivateMethods: Sync {
         queue: &'a str,
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Vec<&'static str>>>;
+    fn redrive_caveats<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>>;
 
     fn change<'a>(
         &'a self,

@@ -55,6 +55,17 @@ impl Broker {
         found.into_iter().flatten().map(Into::into).collect()
     }
 
+    /// Like [`caveats`](Self::caveats) for a redrive, but asks the broker which of them apply to this queue.
+    pub(crate) async fn redrive_caveats(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
+        // If the broker cannot tell, all of them may apply.
+        if let Ok(Some(backend)) = self.builtin("find queue")
+            && let Ok(Some(found)) = backend.redrive_caveats(queue, options).await
+        {
+            return found.into_iter().map(Into::into).collect();
+        }
+        self.caveats(Copying::Redrive, queue)
+    }
+
     /// Returns a caveat for each setting of a queue that can remove a copy before a consumer takes it.
     pub(crate) async fn find_limits(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
         // The command itself reports a closed broker or a missing queue.

@@ -91,7 +91,7 @@ pub(super) use action::Action;
 pub(super) use {breakdown::Tally, newest::Newest};
 
 use self::filter::{Filter, Selector};
-use crate::broker::{Accuracy, Broker, Copying, Count};
+use crate::broker::{Accuracy, Broker, Count};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 use crate::queue::{dead_letter_queue, origin_of};
@@ -338,7 +338,7 @@ impl DeadLetters {
         if self.broker.keeps_order(&self.queue).await {
             caveats.push(OUT_OF_ORDER.into());
         }
-        caveats.extend(self.broker.caveats(Copying::Redrive, &self.queue));
+        caveats.extend(self.broker.redrive_caveats(&self.queue, &self.options).await);
         if self.includes_unknown_origin && self.broker.system() == "rabbitmq" {
             caveats.push(UNKNOWN_ROUTE.into());
         }

@@ -15,7 +15,10 @@ use windlass::{Error, ErrorKind, Message, Result};
 use super::args::letters::Changes;
 use super::args::{Consent, variable};
 use super::terminal::{Exit, Output, agrees, note, printable, shorten, warn_of};
-use super::views;
+use super::{files, views};
+
+/// The size of the largest file with a new body.
+const MAX_BODY_MIB: u64 = 128;
 
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "edit").with_message(text)
@@ -98,7 +101,7 @@ fn read(file: &Path) -> Result<Vec<u8>> {
             .with_context("file", file.display().to_string())
             .with_source(error)
     };
-    let body = fs::read(file).map_err(failed)?;
+    let body = files::read_bytes(file, MAX_BODY_MIB).map_err(failed)?;
     if matches!(body[..], [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
         return Err(
             invalid("the file is UTF-16; save it as UTF-8").with_context("file", file.display().to_string())

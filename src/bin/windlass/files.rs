@@ -1,13 +1,33 @@
 //! Reads the files that options name.
 
-use std::fs;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use windlass::{Error, ErrorKind, Result};
 
+/// The size of the largest file with settings, certificates or a key. The library has the same limit.
+const MAX_MIB: u64 = 4;
+
+/// Reads a file of limited size, so that a wrong path such as `/dev/zero` does not use up the memory.
+pub(crate) fn read_bytes(file: &Path, max_mib: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(file)?.take((max_mib << 20) + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_mib << 20 {
+        let text = format!("the file exceeds the limit of {max_mib} MiB");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
+}
+
+pub(crate) fn read_text(file: &Path) -> io::Result<String> {
+    String::from_utf8(read_bytes(file, MAX_MIB)?)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8"))
+}
+
 pub(crate) fn read(option: &str, file: &Path) -> Result<String> {
-    fs::read_to_string(file)
+    read_text(file)
         .map_err(|error| invalid(file, format!("cannot read the file of `{option}`")).with_source(error))
 }
 

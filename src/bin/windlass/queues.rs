@@ -28,7 +28,7 @@ pub(crate) async fn create(
         None => broker.create_queues(queues).await?,
     }
     let advice = max_per_key.and(advice_for_keys(broker)).map(str::to_owned);
-    let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} exists", printable(queue))).collect();
+    let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} is ready", printable(queue))).collect();
     Ok(Output::new(lines.join("\n"), Value::from_iter(queues.iter().map(|queue| json!({ "queue": queue }))))
         .with_notes(advice))
 }
@@ -62,14 +62,14 @@ async fn declare(broker: &Broker, file: &Path) -> Result<Output> {
     let mut lines = Vec::new();
     let mut objects = Vec::new();
     for exchange in topology.exchanges() {
-        lines.push(format!("{exchange} exists"));
+        lines.push(format!("{exchange} is ready"));
         objects.push(json!({ "exchange": exchange.name() }));
     }
     for queue in topology.queues() {
-        lines.push(format!("{queue} exists"));
+        lines.push(format!("{queue} is ready"));
         objects.push(json!({ "queue": queue.name() }));
     }
-    lines.extend(topology.bindings().iter().map(|binding| format!("{binding} exists")));
+    lines.extend(topology.bindings().iter().map(|binding| format!("{binding} is ready")));
     Ok(Output::new(lines.join("\n"), Value::from(objects)))
 }
 

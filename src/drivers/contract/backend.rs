@@ -113,6 +113,11 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
         ready(Ok(Vec::new()))
     }
 
+    /// Returns the caveats of a redrive to this queue, if it has fewer than [`BrokerFacts::caveats`] names for any queue.
+    fn redrive_caveats(&self, _: View<'_>) -> impl Future<Output = Result<Option<Vec<&'static str>>>> + Send {
+        ready(Ok(None))
+    }
+
     /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
     fn change(&self, _: View<'_>, _: Change, _: &[Key]) -> impl Future<Output = Result<u64>> + Send {
         unsupported("change messages")
@@ -545,6 +550,14 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Vec<&'static str>>> {
         self.run_with(queue, options, |view| self.0.find_limits(view))
+    }
+
+    fn redrive_caveats<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        self.run_with(queue, options, |view| self.0.redrive_caveats(view))
     }
 
     fn change<'a>(

@@ -128,6 +128,11 @@ impl BuiltinBackend for Nats {
         Ok(Vec::from_iter(has_age.then_some("max_age")))
     }
 
+    async fn redrive_caveats(&self, View { queue, options }: View<'_>) -> Result<Option<Vec<&'static str>>> {
+        let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
+        Ok(is_private.then(super::message::private_redrive_caveats))
+    }
+
     async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
         let count = || async {
             let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);

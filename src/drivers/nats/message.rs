@@ -69,6 +69,13 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     if command == Copying::Export { Vec::new() } else { vec![COMMANDS, SUBJECT] }
 }
 
+/// A redrive to a stream without other readers keeps its stream and its subject, so the last caveat does not apply.
+pub(super) fn private_redrive_caveats() -> Vec<&'static str> {
+    let mut caveats = caveats(Copying::Redrive, "");
+    caveats.pop();
+    caveats
+}
+
 /// Returns the consumer of a dead letter, and the lines of its producer if headers cannot express them.
 #[cfg(feature = "json")]
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {

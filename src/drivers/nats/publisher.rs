@@ -213,6 +213,11 @@ impl Publisher {
         self.send(&target, message, copy).await
     }
 
+    /// Returns true if copies go to the stream of the queue itself.
+    pub(super) async fn is_private(&self, names: &Names) -> Result<bool> {
+        Ok(is_private(&self.stream(&names.queue).await?, &names.group))
+    }
+
     /// Returns true if copies go to a stream with `max_age`. Sources refuse a separate stream for redrives that has it.
     pub(super) async fn copies_expire(&self, names: &Names) -> Result<bool> {
         match self.stream(&names.queue).await {

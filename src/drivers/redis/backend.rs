@@ -172,6 +172,10 @@ impl BuiltinBackend for RedisBackend {
         self.send_to(queue, &options, send).await
     }
 
+    async fn redrive_caveats(&self, View { queue, options }: View<'_>) -> Result<Option<Vec<&'static str>>> {
+        Ok(self.find(queue, options).await?.is_exclusive().await?.then(Vec::new))
+    }
+
     async fn create_queue(&self, queue: &str) -> Result<()> {
         self.own(queue).create().await
     }

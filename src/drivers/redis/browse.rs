@@ -139,6 +139,13 @@ impl Queue {
         Ok(self.run::<Option<u64>>("stats", &self.script(&scripts::OLDEST)).await?.map(Duration::from_millis))
     }
 
+    /// Returns true if only this group reads the stream, so that copies go to the stream itself.
+    pub(super) async fn is_exclusive(&self) -> Result<bool> {
+        let (is_exclusive, ..): (bool, Lane, Lane, bool) =
+            self.run("find queue", self.script(&scripts::BROWSE).arg(1)).await?;
+        Ok(is_exclusive)
+    }
+
     pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
         let is_delayed = visitor.part() == Part::Delayed;
         let is_in_flight = visitor.part() == Part::InFlight;

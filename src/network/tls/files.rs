@@ -11,6 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::{Trust, Versions, certificates_in, client_config, invalid, key_in};
 use crate::connection::Tls;
 use crate::error::Result;
+use crate::network::small_file;
 
 /// The loaded form of [`Tls`].
 #[derive(Clone)]
@@ -75,6 +76,6 @@ fn read(file: &Path) -> Result<Vec<u8>> {
             "a TLS file setting contains PEM data instead of a path; set it to the path of the file",
         ));
     }
-    std::fs::read(file)
+    small_file::read(file)
         .map_err(|error| invalid(format!("cannot read `{}`", file.display())).with_source(error))
 }

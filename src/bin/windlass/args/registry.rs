@@ -1,12 +1,12 @@
 //! The options for a schema registry.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use windlass::codec::{RecordViewer, SchemaRegistry};
 use windlass::{Error, ErrorKind, Result};
 
+use super::super::files;
 use super::{has_password, variable};
 
 #[derive(Debug, Args)]
@@ -78,7 +78,7 @@ impl Registry {
 
 /// The error does not quote the path, which may be a key that was passed by mistake.
 fn read(option: &str, file: &Path) -> Result<String> {
-    fs::read_to_string(file).map_err(|error| {
+    files::read_text(file).map_err(|error| {
         invalid(&format!("cannot read the file of `{option}`; check its path")).with_source(error)
     })
 }

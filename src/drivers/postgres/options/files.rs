@@ -1,16 +1,17 @@
 //! Reads the service file and the password file of libpq.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::io;
 
 use crate::error::{Escaped, Result};
+use crate::network::small_file;
 use crate::network::url::invalid;
 
 /// Returns the numbered lines of a service, from the first file that has it.
 pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Result<Vec<(usize, String)>> {
     let heading = format!("[{name}]");
     for file in files {
-        let text = fs::read_to_string(&file).map_err(|error| {
+        let text = small_file::read_to_string(&file).map_err(|error| {
             invalid(format!("cannot read the service file `{}`", file.display())).with_source(error)
         })?;
         let lines = (1..).zip(text.lines().map(|line| line.trim().to_owned()));
@@ -44,10 +45,10 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
 
 fn read_private(file: &Path) -> io::Result<Vec<u8>> {
     #[cfg(unix)]
-    if std::os::unix::fs::MetadataExt::mode(&fs::metadata(file)?) & 0o077 != 0 {
+    if std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(file)?) & 0o077 != 0 {
         return Err(io::Error::other("the file is accessible to other users; run `chmod 600` on it"));
     }
-    fs::read(file)
+    small_file::read(file)
 }
 
 fn password_in(mut line: &str, wanted: [&str; 4]) -> Option<String> {
