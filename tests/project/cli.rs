@@ -1,6 +1,7 @@
 #[path = "../../src/bin/windlass"]
 #[allow(dead_code)] // `main` uses the rest
 pub(crate) mod program {
+    pub(crate) mod advice;
     pub(crate) mod args;
     mod bodies;
     pub(crate) mod commands;

@@ -28,7 +28,7 @@ pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
     }
     let Command::Create(create) = &cli.command else { return Ok(connector.management_api(admin)) };
     let mut deployment = match &create.deployment {
-        Some(file) => parse("--deployment", file, "windlass::admin")?,
+        Some(file) => parse("--deployment", file, "windlass create --help")?,
         None => Deployment::default(),
     };
     if let Some(password) = variable("WINDLASS_ADMIN_SERVICE_PASSWORD") {

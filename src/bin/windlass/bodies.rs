@@ -4,6 +4,8 @@ use windlass::Message;
 use windlass::codec::{Codec, Decompress, Raw, RecordViewer, SchemaId};
 use windlass::error::Chain;
 
+use super::advice;
+
 /// The decompressed bytes that one command keeps. A few KiB on the broker can expand to 64 MiB for each message.
 const MAX_BYTES: usize = 16 << 20;
 
@@ -48,7 +50,7 @@ impl Decoded {
                 *room = room.saturating_sub(json.len());
                 Ok(json)
             }
-            Err(error) => Err(Chain(&error).to_string()),
+            Err(error) => Err(advice::for_cli(&Chain(&error).to_string())),
         };
         Some(Self { id, result: Some(result) })
     }

@@ -1,6 +1,7 @@
 //! The program `windlass`: queues, messages and dead letters on the command line.
 
 mod admin;
+mod advice;
 mod args;
 mod bodies;
 mod commands;
@@ -26,7 +27,7 @@ use windlass::error::Chain;
 use windlass::{Broker, Connector, ErrorKind, Result};
 
 use self::args::{Cli, Command};
-use self::terminal::{Exit, Output, note};
+use self::terminal::{Exit, Output, Warnings, note};
 
 #[tokio::main]
 async fn main() {
@@ -34,7 +35,7 @@ async fn main() {
         .without_time()
         .with_target(false)
         .with_ansi(false)
-        .with_writer(io::stderr);
+        .with_writer(|| Warnings);
     tracing_subscriber::registry()
         .with(warnings)
         .with(

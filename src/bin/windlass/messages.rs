@@ -16,7 +16,7 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
 use super::args::{Move, Publish, Relay};
-use super::terminal::{self, Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
+use super::terminal::{self, Exit, Output, Progress, note, note_verbatim, printable, several, stop_signal, warn_of};
 
 const BUFFER: usize = 256 << 10;
 
@@ -64,7 +64,7 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     let has_ending = [".json", ".jsonl", ".ndjson"].iter().any(|ending| body.ends_with(ending));
     if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {
         let source = if body == "-" { "standard input" } else { "a file" };
-        note(&format!("the body is the text `{body}` itself; to read {source}, pass `--file {body}`"));
+        note_verbatim(&format!("the body is the text `{body}` itself; to read {source}, pass `--file {body}`"));
     }
     match command.delay {
         _ if command.dry_run => {}

@@ -35,10 +35,10 @@ pub(crate) async fn create(
 
 fn advice_for_keys(broker: &Broker) -> Option<&'static str> {
     match broker.system() {
-        "kafka" => Some("on Kafka, the consumers keep the order of each key; give them `ordered_by_key`"),
+        "kafka" => Some("on Kafka, ordering also depends on the consumers; each must use `ordered_by_key`"),
         "rabbitmq" => Some(
-            "on RabbitMQ, the consumers keep the order of each key; let them call `create_keyed_queue`, too, and give \
-             them `ordered_by_key`",
+            "on RabbitMQ, ordering also depends on the consumers; each must create this keyed queue when it starts, \
+             and use `ordered_by_key`",
         ),
         _ => None,
     }

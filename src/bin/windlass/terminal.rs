@@ -11,6 +11,8 @@ use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
 use windlass::overview::Count;
 
+use super::advice;
+
 /// The time between two lines of progress, if standard error is no terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -84,9 +86,29 @@ fn escape_json(json: &str) -> String {
     json.chars().map(escape).collect()
 }
 
-/// Writes a line to standard error. Ignores errors, because there is no other place to report them.
+/// Writes an error or a note to standard error, with the library's advice in the terms of the CLI.
 pub(crate) fn note(text: &str) {
+    note_verbatim(&advice::for_cli(text));
+}
+
+/// Like [`note`], for a text that quotes user data. Ignores errors, because there is no other place to report them.
+pub(crate) fn note_verbatim(text: &str) {
     let _ = writeln!(io::stderr(), "windlass: {}", printable(text));
+}
+
+/// Standard error for the library's log, with its advice in the terms of the CLI.
+pub(crate) struct Warnings;
+
+impl Write for Warnings {
+    /// The subscriber passes each event as one whole line.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        writeln!(io::stderr(), "{}", advice::for_cli(String::from_utf8_lossy(line).trim_end()))?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
 }
 
 /// Writes the caveats of a command that does not act, in the form in which the library logs those of one that does.
