@@ -186,7 +186,9 @@ impl Dashboard {
         if matches!(self.access, Access::Token(_)) || address.ip().to_canonical().is_loopback() {
             return self.check_token();
         }
-        Err(invalid(format!("other machines can reach {address}; set a token, or listen on 127.0.0.1")))
+        Err(invalid(format!(
+            "{address} is reachable from other machines, so authentication is required; set a token, or listen on 127.0.0.1"
+        )))
     }
 
     fn check_token(&self) -> Result<()> {

@@ -327,10 +327,10 @@ impl DeadLetters {
     }
 
     async fn caveats(&self, action: Action) -> Vec<String> {
-        const OUT_OF_ORDER: &str = "the queue keeps the order of each key, and a redriven message joins the end, behind \
-            the later messages of its key";
-        const UNKNOWN_ROUTE: &str = "a dead letter that records no route keeps the routing key with which it has reached \
-            the dead-letter queue; if the consumers ignore unknown keys, check those keys first";
+        const OUT_OF_ORDER: &str = "this queue is ordered by key, but a redriven message joins the end of the queue, so \
+            it will run after newer messages with the same key";
+        const UNKNOWN_ROUTE: &str = "dead letters that do not record their original route are redriven with their \
+            dead-letter routing key; if the consumers ignore unknown routing keys, check that they accept it";
         if action != Action::Redrive {
             return Vec::new();
         }

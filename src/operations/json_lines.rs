@@ -150,8 +150,7 @@ pub fn read(line: &[u8]) -> Result<Message> {
     struct Marked {
         windlass_message: Option<IgnoredAny>,
     }
-    let text = str::from_utf8(line)
-        .map_err(|_| invalid("the line is not UTF-8; save the file with that encoding"))?;
+    let text = str::from_utf8(line).map_err(|_| invalid("the line is not UTF-8; save the file as UTF-8"))?;
     let is_marked = match text.trim_start().starts_with('{') {
         true => parse::<Marked>(text)?.windlass_message.is_some(),
         false => parse::<IgnoredAny>(text).map(|_| false)?,
@@ -181,14 +180,14 @@ impl Line<'_> {
     fn into_message(self) -> Result<Message> {
         if self.windlass_message != VERSION {
             return Err(invalid(format!(
-                "the line has the format {}; upgrade windlass",
+                "unsupported `windlass_message` version {}; upgrade windlass",
                 self.windlass_message
             )));
         }
         let body = match (self.body, self.body_base64) {
             (body, None) => body.unwrap_or_default().into_owned().into_bytes(),
             (None, Some(text)) => {
-                STANDARD.decode(text).map_err(|_| invalid("`body_base64` is not Base64; correct it"))?
+                STANDARD.decode(text).map_err(|_| invalid("`body_base64` is not valid Base64"))?
             }
             (Some(_), Some(_)) => {
                 return Err(invalid("the line has both `body` and `body_base64`; remove one"));

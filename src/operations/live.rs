@@ -190,7 +190,7 @@ impl WaitingMessages {
             if self.parts.contains(&Part::InFlight) && !self.broker.live_facts().lists_in_flight {
                 self.refuse(
                     "list messages",
-                    Some("the broker does not know which messages are in flight; list the ready ones"),
+                    Some("the broker does not track which messages are in flight; list the ready messages instead"),
                 )?;
             }
             let mut left = self.limit;
@@ -239,8 +239,8 @@ impl WaitingMessages {
         let survey = self.broker.survey(&self.queue, &self.options).await?;
         Ok(survey.stats.in_flight.filter(|count| survey.hides_retries && *count > 0).map(|count| {
             format!(
-                "{count} unacked messages are left out, which are in flight or wait for a retry; the broker tells these \
-                 apart only after a whole lease without a delivery, so pause the consumers, or list the messages in flight"
+                "{count} unacked messages are not included, because the broker cannot yet tell whether they are in flight \
+                 or waiting for a retry; list the messages in flight, or pause the consumers for one lease period"
             )
         }))
     }

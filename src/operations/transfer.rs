@@ -151,8 +151,8 @@ impl Transfer {
     pub fn caveats(&self) -> Vec<String> {
         if self.from.system() != self.to.system() {
             return vec![
-                "another kind of broker gets the id, the body, the headers, the content type and encoding, and the \
-                 correlation id; other properties and the options of jobs are lost".into(),
+                "a move to a different kind of broker keeps only the id, body, headers, content type, content \
+                 encoding and correlation id; other properties and job options are lost".into(),
             ];
         }
         let mut caveats = self.from.caveats(Copying::Move, &self.queue);
@@ -211,9 +211,10 @@ impl Transfer {
 
     async fn warn_about_order(&self) {
         let caveat = if self.to.keeps_order(&self.destination).await {
-            "the destination keeps the order of each key, and moved messages join the end, behind those that it has"
+            "the destination is ordered by key, and moved messages join the end, so they will run after its existing \
+             messages"
         } else if self.from.keeps_order(&self.queue).await {
-            "the messages leave a keyed queue, so their order depends on the consumers of the destination"
+            "the destination is not ordered by key, so the moved messages may run out of order"
         } else {
             return;
         };
@@ -288,13 +289,13 @@ impl Transfer {
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "waiting for keys whose first message is delayed, refused or in flight; stop the consumers of the \
-                     queue, and end the delays with `windlass messages run-now`"
+                    "waiting for keys that are blocked by a delayed, refused or in-flight message; stop the queue's \
+                     consumers, and release delayed messages with `windlass messages run-now`"
                 );
             } else if round == 2 {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "waiting for messages that another receiver holds; stop the consumers of the queue"
+                    "waiting for messages that another consumer is holding; stop the queue's consumers"
                 );
             }
         }

@@ -17,7 +17,7 @@ pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
     let Some(url) = cli.admin_url.clone().or(from_variable) else {
         return match (&cli.admin_ca_file, &cli.command) {
             (Some(_), _) | (_, Command::Create(Create { deployment: Some(_), .. })) => Err(invalid(
-                "`--admin-ca-file` and `--deployment` need the management API; pass `--admin-url`".into(),
+                "`--admin-ca-file` and `--deployment` require the management API; pass `--admin-url`".into(),
             )),
             _ => Ok(connector),
         };
@@ -43,7 +43,7 @@ pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
 
 fn required(name: &str) -> Result<String> {
     variable(name).ok_or_else(|| {
-        invalid(format!("the management API needs a login; set the environment variable {name}"))
+        invalid(format!("missing credentials for the management API; set the environment variable {name}"))
     })
 }
 

@@ -34,7 +34,10 @@ pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     ("`SchemaRegistry::ca`", "`--registry-ca-file`"),
     ("`ca` or `client_certificate`", "`--registry-ca-file` or `--registry-certificate-file`"),
     ("`client_certificate`", "`--registry-certificate-file`"),
-    ("`basic_auth` or `bearer_token`, and each `header`", "WINDLASS_REGISTRY_URL and WINDLASS_REGISTRY_HEADERS"),
+    (
+        "`basic_auth` or `bearer_token`, and each `header`",
+        "WINDLASS_REGISTRY_URL and WINDLASS_REGISTRY_HEADERS",
+    ),
 ];
 
 /// The names for which the CLI has no command or flag.

@@ -20,46 +20,81 @@ use self::registry::Registry;
 
 const AFTER_HELP: &str = "\
 Exit codes:
-  0  done
-  1  the broker cannot be reached, or refuses the request
-  2  the command line, the URL or a line of the input is invalid, or --read-only forbids the command
+  0  success
+  1  the broker is unreachable or rejected the request
+  2  the arguments, the URL or an input line are invalid, or --read-only blocked the command
   3  the queue does not exist
-  4  you did not confirm a change, or a command ended early or left messages behind
+  4  incomplete: the change was not confirmed, or the command stopped early or skipped messages
 
 Broker URLs:
-  amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION
-  sqlite://FILE
-  kafka://HOST?group=NAME, if the program was built with `--features cli,kafka`
+  RabbitMQ    amqp://HOST, amqps://HOST, or amqp10://HOST and amqps10://HOST for AMQP 1.0
+  PostgreSQL  postgres://HOST/DATABASE
+  SQLite      sqlite://FILE
+  Redis       redis://HOST, rediss://HOST
+  BullMQ      bullmq://HOST, bullmqs://HOST
+  NATS        nats://HOST
+  Amazon SQS  sqs://REGION
+  Kafka       kafka://HOST?group=NAME (requires a build with `--features cli,kafka`)
 
-Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
-parts of WINDLASS_URL. They do not apply to --url.";
+Environment:
+  WINDLASS_URL is the broker URL, and may contain a password. These variables override parts of it, but not of --url:
+    WINDLASS_HOST, WINDLASS_PORT, WINDLASS_DATABASE, WINDLASS_USER, WINDLASS_PASSWORD, WINDLASS_PASSWORD_FILE,
+    WINDLASS_TLS, WINDLASS_TLS_CA_FILE, WINDLASS_TLS_CERTIFICATE_FILE, WINDLASS_TLS_KEY_FILE,
+    WINDLASS_TLS_SERVER_NAME, WINDLASS_TLS_VERIFY, WINDLASS_STARTUP_TIMEOUT_MS, WINDLASS_PUBLISH_TIMEOUT_MS,
+    WINDLASS_LEASE_MS, WINDLASS_PAYLOAD_COMPRESSION, WINDLASS_DEAD_LETTER_MAX_AGE_DAYS,
+    WINDLASS_DEAD_LETTER_MAX_MESSAGES";
 
-/// Shows queues and their messages, publishes and moves messages, and repairs queues and dead letters
+const PUBLISH_HELP: &str = r#"JSON Lines:
+  Each line is the JSON body of one message. To set an id, a key or headers for a single line, use the format that
+  `dlq export` writes:
+    {"windlass_message": 1, "id": "m-1", "headers": {"windlass-key": "item-7"}, "body": "{\"item\": 7}"}
+  Its other optional fields are content_type, content_encoding, correlation_id, route, amqp, and body_base64 for a
+  binary body. A header is a JSON value, or a typed value such as {"$i32": 3} or {"$bytes": "AP8="}.
+
+Latest-only messages:
+  To let each message replace older waiting messages with the same key (`latest_only`), pass
+  `--header windlass-latest=true`. The flag marks every line. The same header inside a line is ignored, so that an old
+  export cannot replace newer messages. This requires a keyed queue on PostgreSQL or SQLite.
+
+Resuming:
+  After Ctrl-C, the command prints how many messages it published and the line to pass to `--start-line`."#;
+
+const CREATE_HELP: &str = r#"Deployment file (every field is optional; the dead-letter limits shown are the defaults):
+  vhost = "shop"
+  user = "shop-service"
+  permissions = { configure = ".*", write = ".*", read = ".*" }
+  topics = ["prices"]
+  dead_letter_max_age_days = 30
+  dead_letter_max_messages = 100000
+
+  [queues]
+  bills = { max-length = 50000 }  # additional keys for the queue's policy"#;
+
+const GLOBAL: &str = "Global options";
+
+/// Inspect and manage message queues and their dead letters
 #[derive(Debug, Parser)]
 #[command(name = "windlass", version, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
-    /// The URL of the broker, such as redis://localhost, without a password [default: the environment variable
-    /// WINDLASS_URL]
-    #[arg(long, global = true)]
+    /// Broker URL, such as redis://localhost. Must not contain a password [default: $WINDLASS_URL]
+    #[arg(long, global = true, help_heading = GLOBAL)]
     url: Option<String>,
 
-    /// Print JSON
-    #[arg(long, global = true)]
+    /// Print the output as JSON
+    #[arg(long, global = true, help_heading = GLOBAL)]
     pub(crate) json: bool,
 
-    /// Refuse all changes, also in the dashboard. `--dry-run` still works [default: true if WINDLASS_READ_ONLY is set to
-    /// anything but 0 or false]
-    #[arg(long, global = true)]
+    /// Block all changes, including those from the dashboard. Can also be enabled with WINDLASS_READ_ONLY=1
+    #[arg(long, global = true, help_heading = GLOBAL)]
     read_only: bool,
 
-    /// The management API of RabbitMQ, such as `https://rabbit-1:15671`. It lists the queues, and `create` adds policies
-    /// and dead-letter limits over it. The login is in WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD [default:
-    /// WINDLASS_ADMIN_URL, except for `create`]
-    #[arg(long, global = true, value_name = "URL")]
+    /// URL of the RabbitMQ management API, used to list queues and to create policies. Requires WINDLASS_ADMIN_USER
+    /// and WINDLASS_ADMIN_PASSWORD [default: $WINDLASS_ADMIN_URL, which `create` ignores]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "URL")]
     pub(crate) admin_url: Option<String>,
 
-    /// A PEM file with further certificate authorities for the management API
-    #[arg(long, global = true, value_name = "FILE")]
+    /// PEM file with additional CA certificates to trust for the management API
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILE")]
     pub(crate) admin_ca_file: Option<PathBuf>,
 
     #[command(flatten)]
@@ -73,18 +108,18 @@ pub(crate) struct Cli {
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options with which the queue is consumed")]
+#[command(next_help_heading = "Consumer options (use the same values as the queue's consumers)")]
 struct Source {
-    /// The queue that has the dead letters [default: QUEUE.dlq, the topic QUEUE.GROUP.dlq on Kafka, QUEUE@GROUP.dlq
-    /// on NATS, or the target of the redrive policy on SQS]
+    /// Name of the dead-letter queue [default: QUEUE.dlq; on Kafka, QUEUE.GROUP.dlq; on NATS, QUEUE@GROUP.dlq; on SQS,
+    /// the redrive policy's target]
     #[arg(long, global = true, value_name = "NAME")]
     dead_letter_queue: Option<String>,
 
-    /// The consumer group, or the durable consumer on NATS [default: windlass on Redis and NATS, the group in the URL on Kafka]
+    /// Consumer group, or durable consumer on NATS [default: `windlass`; on Kafka, the group in the URL]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
-    /// The place of the body: `field:NAME` or `all-fields` on Redis, `sns` or `event-bridge` on SQS
+    /// Where to find the message body: `field:NAME` or `all-fields` on Redis, `sns` or `event-bridge` on SQS
     #[arg(long, global = true, value_name = "PLACE", value_parser = parse_body)]
     body: Option<Body>,
 }
@@ -95,77 +130,78 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
         ("all-fields", _) => Ok(Body::AllFields),
         ("sns", _) => Ok(Body::Sns),
         ("event-bridge", _) => Ok(Body::EventBridge),
-        _ => Err("use `field:NAME`, `all-fields`, `sns` or `event-bridge`"),
+        _ => Err("expected `field:NAME`, `all-fields`, `sns` or `event-bridge`"),
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create queues and their dead-letter queues, unless they exist
+    /// Create queues and their dead-letter queues if they do not exist
     Create(Create),
-    /// Convert a queue with its backlog to a keyed queue, or back. Services can keep running
+    /// Convert a plain queue to a keyed queue or back, keeping its messages. Services can keep running
     Convert(Convert),
-    /// Show the number of messages in queues, their rates, and if they move
+    /// Show the message counts, throughput and health of queues
     Status(Status),
-    /// Work with the ready and the delayed messages of a queue
+    /// Inspect or delete the messages in a queue, or run delayed messages now
     #[command(subcommand)]
     Messages(Messages),
-    /// Work with the dead letters of a queue
+    /// Inspect, export, redrive or purge the dead letters of a queue
     #[command(subcommand)]
     Dlq(Dlq),
-    /// Publish a message, or JSON Lines
+    /// Publish one message, or many from a JSON Lines file
     Publish(Publish),
-    /// Move messages to another queue, on this broker or on another
+    /// Move messages to another queue, on the same broker or a different one
     Move(Move),
-    /// Publish the messages of an outbox to their destinations, until Ctrl-C or SIGTERM
+    /// Forward messages from an outbox to their destinations until stopped
     Relay(Relay),
-    /// Delete the waiting messages of a queue. The queue and its dead letters stay
+    /// Delete all waiting messages from a queue, keeping the queue and its dead letters
     Empty(WholeQueue),
-    /// Delete a queue with its messages. Its dead letters stay
+    /// Delete a queue and its messages, keeping its dead letters
     Delete(WholeQueue),
-    /// Show queues, messages and dead letters in a browser
+    /// Serve a web dashboard for queues, messages and dead letters
     Dashboard(Serve),
-    /// Serve the counts of queues to Prometheus, and nothing else
+    /// Serve queue metrics for Prometheus
     Metrics(Metrics),
-    /// Create or update the schema on PostgreSQL or SQLite, while services keep running
+    /// Create or upgrade the PostgreSQL or SQLite schema. Services can keep running
     Migrate {
-        /// How long to wait for open transactions. On PostgreSQL, services can be held up for this long [default: 2s]
+        /// How long to wait for open transactions. On PostgreSQL, services may be blocked for this long [default: 2s]
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         lock_wait: Option<Duration>,
     },
-    /// Print the completions for a shell, as in `source <(windlass completions bash)`
+    /// Generate a shell completion script, for example `source <(windlass completions bash)`
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
 
 #[derive(Debug, Args)]
+#[command(after_help = PUBLISH_HELP)]
 pub(crate) struct Publish {
-    /// The queue, such as `orders`
+    /// Queue to publish to
     pub(crate) queue: String,
 
-    /// The body of one message [default: one message for each line of standard input]
+    /// Message body. If omitted, JSON Lines are read from `--file` or standard input
     #[arg(value_name = "BODY")]
     pub(crate) message: Option<String>,
 
-    /// A file with one JSON body on each line, or from `dlq export`. Bad lines are named and left out
+    /// Read messages from a JSON Lines file, or `-` for standard input. Invalid lines are reported and skipped
     #[arg(long, short, conflicts_with = "message")]
     pub(crate) file: Option<PathBuf>,
 
-    /// The id of the message [default: a random one]
+    /// Message id [default: randomly generated]
     #[arg(long, requires = "message")]
     pub(crate) id: Option<String>,
 
-    /// The key of each message, by which a keyed queue orders or limits it
+    /// Key to set on every message. Keyed queues use it for ordering and fairness
     #[arg(long)]
     pub(crate) key: Option<String>,
 
-    /// A header for each message. Can be repeated
+    /// Header to set on every message. Can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     pub(crate) headers: Vec<(String, String)>,
 
-    /// Deliver the messages after this time, such as 90s or 2h
+    /// Delay delivery by this duration, such as 90s or 2h
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) delay: Option<Duration>,
 
@@ -173,69 +209,67 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "NUMBER", conflicts_with = "message", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) start_line: Option<u64>,
 
-    /// The size of the longest line [default: 32 MiB]
+    /// Maximum size of an input line [default: 32 MiB]
     #[arg(long, value_name = "BYTES", conflicts_with = "message")]
     pub(crate) max_line_bytes: Option<usize>,
 
-    /// Check the lines, and publish nothing
+    /// Validate the input without publishing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) =
-        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write NAME=VALUE")?;
+        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
     Ok((name.into(), value.into()))
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Relay {
-    /// The queue in which your transactions store their messages, such as `outbox`
+    /// Outbox queue that your transactions write to, such as `outbox`
     pub(crate) queue: String,
 
-    /// The URL of the broker of the destinations, without a password [default: the environment variable
-    /// WINDLASS_TO_URL]
+    /// URL of the destination broker. Must not contain a password [default: $WINDLASS_TO_URL]
     #[arg(long, value_name = "URL")]
     to_url: Option<String>,
 
-    /// Publish at most this many messages at once [default: 512]
+    /// Maximum number of messages to publish concurrently [default: 512]
     #[arg(long, value_name = "COUNT")]
     pub(crate) max_concurrent: Option<usize>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Move {
-    /// The queue that has the messages
+    /// Queue to move messages from
     pub(crate) queue: String,
 
-    /// The existing queue that gets them
+    /// Queue to move messages to. Must already exist
     pub(crate) destination: String,
 
-    /// The URL of the broker of the destination, without a password [default: the environment variable
-    /// WINDLASS_TO_URL, or else the same broker]
+    /// URL of the destination broker. Must not contain a password [default: $WINDLASS_TO_URL, or the same broker]
     #[arg(long, value_name = "URL")]
     to_url: Option<String>,
 
-    /// At most this many messages
+    /// Maximum number of messages to move
     #[arg(long, short = 'n', value_name = "COUNT")]
     pub(crate) limit: Option<usize>,
 
-    /// Move at most this many per second
+    /// Maximum number of messages to move per second
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rate: Option<u32>,
 
-    /// Count the messages, and move nothing
+    /// Show how many messages would be moved, without moving them
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Watched {
-    /// The queues [default: all]
+    /// Queues to include [default: all]
     #[arg(value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
 
-    /// The time without an ack after which a queue is stuck. Set it above your longest job [default: 3m]
+    /// Report a queue as stuck after this long without an ack. Should exceed your longest job [default: 3m]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) stuck_after: Option<Duration>,
 }
@@ -245,12 +279,13 @@ pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) watched: Watched,
 
-    /// Count again until Ctrl-C, which also finds handlers that hang or fail. With `--json`, print one line for each count
+    /// Keep refreshing until stopped, which also detects hanging or failing handlers. With `--json`, print one line
+    /// per refresh
     #[arg(long, short)]
     pub(crate) watch: bool,
 
-    /// The pause between two counts. Rates need at least 2s. Without `--watch`, 0s counts only once [default: 2s, and 0s
-    /// for `--json` without `--watch`]
+    /// Time between samples. Measuring throughput takes at least 2s; use 0s to skip it [default: 2s, or 0s with
+    /// `--json` unless `--watch` is set]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) interval: Option<Duration>,
 }
@@ -260,7 +295,7 @@ pub(crate) struct Serve {
     #[command(flatten)]
     pub(crate) watched: Watched,
 
-    /// The address of the dashboard. Any other than loopback needs a token in WINDLASS_DASHBOARD_TOKEN
+    /// Address to listen on. A non-loopback address requires a token in WINDLASS_DASHBOARD_TOKEN
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8470")]
     pub(crate) listen: SocketAddr,
 }
@@ -270,41 +305,42 @@ pub(crate) struct Metrics {
     #[command(flatten)]
     pub(crate) watched: Watched,
 
-    /// The address of `/metrics`, which has the names and the counts of the queues, and needs no login
+    /// Address to listen on. `/metrics` exposes queue names and counts without authentication
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9470")]
     pub(crate) listen: SocketAddr,
 }
 
 #[derive(Debug, Args)]
+#[command(after_help = CREATE_HELP)]
 pub(crate) struct Create {
-    /// The queues, such as `orders parcels`
+    /// Queues to create, such as `orders parcels`
     #[arg(required_unless_present = "topology", value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
 
-    /// On RabbitMQ, declare exactly the exchanges, queues and bindings in this TOML file
+    /// Declare the exchanges, queues and bindings listed in this TOML file (RabbitMQ only)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["queues", "max_per_key", "deployment"])]
     pub(crate) topology: Option<PathBuf>,
 
-    /// Create keyed queues, with at most this many messages of a key in flight. 1 keeps the order of each key
+    /// Create keyed queues with at most this many messages in flight per key. Use 1 to process each key in order
     #[arg(long, value_name = "COUNT")]
     pub(crate) max_per_key: Option<usize>,
 
-    /// For `--admin-url`, a TOML file with the deployment to which the queues are added. The password for its `user` is in
-    /// WINDLASS_ADMIN_SERVICE_PASSWORD [default: keep 100,000 dead letters for 30 days]
+    /// TOML file with the RabbitMQ virtual host, user and policies to create. Requires `--admin-url`. A new user gets
+    /// the password in WINDLASS_ADMIN_SERVICE_PASSWORD
     #[arg(long, value_name = "FILE")]
     pub(crate) deployment: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Convert {
-    /// The queue, such as `orders`
+    /// Queue to convert
     pub(crate) queue: String,
 
-    /// Allow at most this many messages of a key in flight. 1 keeps the order of each key
+    /// Maximum number of messages in flight per key. Use 1 to process each key in order
     #[arg(long, value_name = "COUNT", required_unless_present = "plain")]
     pub(crate) max_per_key: Option<usize>,
 
-    /// Convert back to a plain queue, as before a rollback to windlass 0.1.2
+    /// Convert back to a plain queue. Required before rolling back to windlass 0.1.2 or earlier
     #[arg(long, conflicts_with = "max_per_key")]
     plain: bool,
 }
@@ -356,8 +392,7 @@ impl Cli {
     /// Refuses a forbidden change, and options that the command would ignore.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_read_only() && self.command.changes() {
-            let text =
-                "`--read-only` or WINDLASS_READ_ONLY forbids all changes; remove it, or pass `--dry-run`";
+            let text = "read-only mode forbids all changes; remove `--read-only` and unset WINDLASS_READ_ONLY to allow them";
             return Err(Error::new(ErrorKind::Invalid, "run command").with_message(text));
         }
         let (command, operation) = match self.command {
@@ -371,14 +406,14 @@ impl Cli {
             return Ok(());
         }
         Err(Error::new(ErrorKind::Invalid, operation).with_message(format!(
-            "`{command}` takes none of `--dead-letter-queue`, `--group` and `--body`; remove them, and on Kafka put the \
-             group in the URL"
+            "`{command}` does not support `--dead-letter-queue`, `--group` or `--body`; remove them (on Kafka, put \
+             the group in the URL)"
         )))
     }
 
     /// Returns the settings of the broker: `--url`, or else the environment variables.
     pub(crate) fn settings(&self) -> Result<Settings> {
-        let text = "there is no broker URL; set the environment variable WINDLASS_URL, or pass `--url`";
+        let text = "missing broker URL; set the environment variable WINDLASS_URL, or pass `--url`";
         settings(self.url.as_deref(), "--url", "WINDLASS")?.ok_or_else(|| invalid(text.into()))
     }
 
@@ -387,7 +422,7 @@ impl Cli {
         let (queue, destination, to_url) = match &self.command {
             Command::Move(Move { queue, destination, to_url, .. }) => (queue, destination, to_url),
             Command::Relay(Relay { to_url, .. }) => {
-                let text = "the relay has no broker to publish to; set the environment variable WINDLASS_TO_URL, or pass `--to-url`";
+                let text = "missing URL of the destination broker; set the environment variable WINDLASS_TO_URL, or pass `--to-url`";
                 let other = settings(to_url.as_deref(), "--to-url", "WINDLASS_TO")?;
                 return other.map(Some).ok_or_else(|| invalid(text.into()));
             }
@@ -395,8 +430,9 @@ impl Cli {
         };
         let (own, other) = (self.settings()?, settings(to_url.as_deref(), "--to-url", "WINDLASS_TO")?);
         if queue == destination && other.as_ref().is_none_or(|other| *other == own) {
-            let text =
-                format!("queue \"{queue}\" is its own destination; name another queue, or pass `--to-url`");
+            let text = format!(
+                "cannot move queue \"{queue}\" to itself; choose another destination, or pass `--to-url`"
+            );
             return Err(Error::new(ErrorKind::Invalid, "move").with_message(text));
         }
         Ok(other.filter(|other| *other != own))

@@ -63,7 +63,7 @@ impl Decoded {
     pub(crate) fn fault(&self) -> Option<&str> {
         match &self.result {
             Some(result) => result.as_ref().err().map(String::as_str),
-            None => Some("no schema registry is set; pass `--registry-url`"),
+            None => Some("no schema registry is configured; pass `--registry-url`"),
         }
     }
 }
@@ -121,9 +121,9 @@ impl Shown {
         };
         let fix = match self.body().len() == bytes {
             true => "`--full` shows the whole body",
-            false => "`dlq export` writes the whole body, as it was sent",
+            false => "`dlq export` writes the whole body, still compressed",
         };
-        let cut = (shown < bytes).then(|| format!("only the first {shown} of {bytes} bytes; {fix}"));
+        let cut = (shown < bytes).then(|| format!("showing only the first {shown} of {bytes} bytes; {fix}"));
         fault.into_iter().chain(cut).reduce(|fault, cut| format!("{fault}; {cut}"))
     }
 }

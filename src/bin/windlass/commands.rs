@@ -71,7 +71,8 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
                 && variable("WINDLASS_ADMIN_URL").is_none()
             {
                 note(
-                    "without `--admin-url`, the backlog lacks the messages in flight, so a scaler can stop busy consumers",
+                    "the backlog metric excludes messages in flight, so an autoscaler may stop busy consumers; pass \
+                     `--admin-url` to include them",
                 );
             }
             (servers::metrics(overview(broker, options, &command.watched), command).await, &[][..])

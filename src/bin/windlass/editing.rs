@@ -58,7 +58,7 @@ pub(crate) async fn run(
     if let Some(Draft { path, .. }) = draft {
         let is_sent = !consent.dry_run && output.as_ref().is_ok_and(|output| output.exit == Exit::Done);
         if !is_sent || fs::remove_file(&path).is_err() {
-            note(&format!("your text stays in {}, which `--file` reads", path.display()));
+            note(&format!("your edit is saved in {}; pass it to `--file` to use it again", path.display()));
         }
     }
     output
@@ -75,7 +75,7 @@ async fn redrive(
     let (plan, id) = (letters.plan_redrive().await?, views::id(message));
     if plan.breakdown().summary.done == 0 {
         return Err(invalid(
-            "the dead letter is gone, or comes from another queue; check it with `dlq peek`",
+            "the dead letter no longer exists, or belongs to another queue; check it with `dlq peek`",
         ));
     }
     warn_of(&plan.caveats(), queue);
@@ -127,10 +127,15 @@ struct Draft {
 impl Draft {
     async fn edit(message: &Message) -> Result<Self> {
         let editor = variable("VISUAL").or_else(|| variable("EDITOR"));
-        let editor = editor
-            .ok_or_else(|| invalid("there is no change; pass `--set-body` or `--file`, or set EDITOR"))?;
+        let editor = editor.ok_or_else(|| {
+            invalid("no change was specified; pass `--set-body` or `--file`, or set EDITOR")
+        })?;
         let old = Decompress::new(Raw).decode(message).ok().filter(|body| str::from_utf8(body).is_ok());
-        let old = old.ok_or_else(|| invalid("the body is no text; pass the new one with `--file`"))?;
+        let old = old.ok_or_else(|| {
+            invalid(
+                "the body is binary, so it cannot be opened in an editor; pass the new body with `--file`",
+            )
+        })?;
         let extension = if old.starts_with(b"{") { "json" } else { "txt" };
         let path =
             std::env::temp_dir().join(format!("windlass-{}.{extension}", uuid::Uuid::new_v4().simple()));
@@ -140,7 +145,7 @@ impl Draft {
             // The file has private data, and may not exist.
             let _ = fs::remove_file(&path);
             return Err(
-                invalid(format!("the editor `{editor}` has failed, so nothing is sent")).with_source(error)
+                invalid(format!("the editor `{editor}` failed, so nothing was redriven")).with_source(error)
             );
         }
         let mut body = read(&path)?;

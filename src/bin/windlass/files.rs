@@ -28,7 +28,7 @@ pub(crate) fn read_text(file: &Path) -> io::Result<String> {
 
 pub(crate) fn read(option: &str, file: &Path) -> Result<String> {
     read_text(file)
-        .map_err(|error| invalid(file, format!("cannot read the file of `{option}`")).with_source(error))
+        .map_err(|error| invalid(file, format!("cannot read the `{option}` file")).with_source(error))
 }
 
 /// Reads a TOML file, whose format is described in `manual`.

@@ -155,7 +155,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
 fn unread(summary: &Summary) -> Option<String> {
     let count = amount(summary.unseen());
     summary.ended_early.then(|| {
-        format!("{count} dead letters were not read; the command was stopped, or another consumer has them")
+        format!("{count} dead letters were not read, because the command was stopped or another consumer is holding them")
     })
 }
 
@@ -165,7 +165,7 @@ fn with_unread(output: Output, summary: &Summary) -> Output {
 
 fn question(queue: &str, summary @ Summary { done, ended_early, .. }: &Summary) -> String {
     let total = amount(summary.total());
-    let doubt = if *ended_early { ", and not all could be read" } else { "" };
+    let doubt = if *ended_early { ", but not all of them could be read" } else { "" };
     format!("{queue} has {total} dead letters{doubt}. Delete the {done} that match?")
 }
 
@@ -189,9 +189,10 @@ fn report(summary: &Summary, done: &str) -> Output {
 }
 
 fn left_behind(Summary { left_behind: count, .. }: &Summary) -> Option<String> {
-    let fix = "select one that names no queue with `--id`, redrive all of these with `--include-unknown-origin`, or \
-               export and publish them";
-    (*count > 0).then(|| format!("{count} dead letters stay, because they do not name this queue; {fix}"))
+    let fix = "if they record no origin, select them with `--id` or redrive them with `--include-unknown-origin`; \
+               otherwise, export and publish them";
+    (*count > 0)
+        .then(|| format!("skipped {count} dead letters that do not record this queue as their origin; {fix}"))
 }
 
 fn to_json(summary: &Summary, done: &str) -> Value {
@@ -202,15 +203,15 @@ fn describe(summary: &Summary, done: &str) -> String {
     let mut text = format!("{} {done}", views::share(summary));
     for (count, reason) in [
         (summary.kept, "kept, because they do not match"),
-        (summary.foreign, "kept, because they have no readable reason or come from another queue"),
+        (summary.foreign, "kept, because they come from another queue or their origin is unknown"),
     ] {
         if count > 0 {
             text += &format!("\n{count} {reason}");
         }
     }
     match summary.unseen() {
-        Count::Unknown => text += "\nothers not reached, because another consumer holds them",
-        unseen if unseen.value() > Some(0) => text += &format!("\n{} not reached", amount(unseen)),
+        Count::Unknown => text += "\nthe rest were not processed, because another consumer is holding them",
+        unseen if unseen.value() > Some(0) => text += &format!("\n{} not processed", amount(unseen)),
         _ => {}
     }
     text

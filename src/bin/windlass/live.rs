@@ -13,7 +13,9 @@ use super::args::live::{Messages, Selection, filtered};
 use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
-use super::terminal::{self, Exit, Output, Progress, age, agrees, cell, note, printable, sparse_table, stop_signal};
+use super::terminal::{
+    self, Exit, Output, Progress, age, agrees, cell, note, printable, sparse_table, stop_signal,
+};
 use super::views;
 
 /// The texts of a repair.
@@ -58,7 +60,7 @@ pub(crate) async fn run(
         }
         Messages::RunNow { consent, .. } => {
             let words = Words {
-                question: |queue, messages| format!("End the delays of {messages} in {queue}?"),
+                question: |queue, messages| format!("Run {messages} in {queue} now?"),
                 done: "made ready",
             };
             carry_out(limited().plan_run_now().await?, queue, consent, &words).await
@@ -79,7 +81,7 @@ pub(crate) async fn empty(
     WholeQueue { queue, consent }: &WholeQueue,
 ) -> Result<Output> {
     let words = Words {
-        question: |queue, messages| format!("Empty {queue}, and delete {messages}?"),
+        question: |queue, messages| format!("Empty {queue} and delete {messages}?"),
         done: "deleted",
     };
     carry_out(Plan::empty_queue(broker, queue, options).await?, queue, *consent, &words).await
@@ -103,7 +105,7 @@ pub(crate) async fn delete(
         repair.run().await?;
     }
     let verb = if consent.dry_run { "would be deleted" } else { "deleted" };
-    let kept = if queue.ends_with(".dlq") { "" } else { "; its dead-letter queue stays" };
+    let kept = if queue.ends_with(".dlq") { "" } else { "; its dead-letter queue is kept" };
     Ok(Output::new(format!("queue {} {verb} with {messages}{kept}", printable(queue)), json)
         .with_accuracy(total))
 }
@@ -137,7 +139,7 @@ async fn carry_out(
     );
     if changed < count {
         text += &format!(
-            "\n{} not reached; the command was stopped, or they have left their place or cannot be changed",
+            "\n{} not processed; the command was stopped, a consumer took them first, or they cannot be changed",
             count - changed
         );
     }
@@ -160,7 +162,7 @@ async fn show(
         let delayed = if next.is_delayed || selection.in_flight {
             ""
         } else {
-            ", or pass `--delayed` for the delayed ones"
+            ", or pass `--delayed` to see delayed messages"
         };
         format!("showing only the first {limit}; raise `--limit` to see more{delayed}")
     });

@@ -16,7 +16,9 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
 use super::args::{Move, Publish, Relay};
-use super::terminal::{self, Exit, Output, Progress, note, note_verbatim, printable, several, stop_signal, warn_of};
+use super::terminal::{
+    self, Exit, Output, Progress, note, note_verbatim, printable, several, stop_signal, warn_of,
+};
 
 const BUFFER: usize = 256 << 10;
 
@@ -34,7 +36,7 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
     let verb = if command.dry_run { "would be published" } else { "published" };
     let mut text = format!("{} {verb} to {}", several(published, "message"), printable(&command.queue));
     if bad_lines > 0 {
-        text += &format!("\n{} left out", several(bad_lines, "bad line"));
+        text += &format!("\n{} skipped", several(bad_lines, "bad line"));
     }
     let mut json = json!({ "published": published, "bad_lines": bad_lines, "dry_run": command.dry_run });
     if let Some(line) = next_line {
@@ -59,12 +61,14 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     } else if body.is_empty() {
         note("the body is empty");
     } else if body.starts_with(['{', '[']) {
-        note("the body starts like JSON, and is not valid; it is published as text");
+        note("the body looks like JSON but is not valid JSON, so it is published as plain text");
     }
     let has_ending = [".json", ".jsonl", ".ndjson"].iter().any(|ending| body.ends_with(ending));
     if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {
         let source = if body == "-" { "standard input" } else { "a file" };
-        note_verbatim(&format!("the body is the text `{body}` itself; to read {source}, pass `--file {body}`"));
+        note_verbatim(&format!(
+            "the body is the literal text `{body}`; to read {source}, pass `--file {body}`"
+        ));
     }
     match command.delay {
         _ if command.dry_run => {}
@@ -80,13 +84,13 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
     let invalid = |text| Error::new(ErrorKind::Invalid, "publish").with_message(text);
     let file = match command.file.as_ref().filter(|file| file.as_os_str() != "-") {
         Some(file) => Some(File::open(file).await.map_err(|error| {
-            invalid("cannot read the file of `--file`")
+            invalid("cannot read the input file")
                 .with_context("file", file.display().to_string())
                 .with_source(error)
         })?),
         None if command.file.is_none() && io::stdin().is_terminal() => {
             return Err(invalid(
-                "there is no message; pass one, or JSON Lines with `--file` or through a pipe",
+                "nothing to publish; pass a message body, or provide JSON Lines with `--file` or on standard input",
             ));
         }
         None => redirected_input(),
@@ -161,12 +165,15 @@ pub(crate) async fn transfer(
     let mut text = format!("{} moved {way}", several(moved, "message"));
     if refused > 0 {
         text += &format!(
-            "\n{refused} refused by the destination, and kept; the first {} are named",
+            "\n{refused} refused by the destination and kept in the source queue; showing the first {} errors",
             refused.min(MAX_NAMED)
         );
     }
     if progress.ended_early && left > refused as u64 {
-        text += &format!("\n{} left in the queue, with delayed ones; run this again", left - refused as u64);
+        text += &format!(
+            "\n{} left in the source queue, including any delayed messages; run the command again to move them",
+            left - refused as u64
+        );
     }
     let output =
         Output::new(text, json!({ "moved": moved, "refused": refused, "left": left, "dry_run": false }));
@@ -183,7 +190,7 @@ pub(crate) async fn relay(
     let stop = stop_signal();
     let relay = outbox::relay(database.source_with(queue, options).await?, to.clone());
     let relay = max_concurrent.iter().copied().fold(relay, QueueConsumer::max_concurrent);
-    note(&format!("publishing the messages of {queue} to {}; Ctrl-C stops it", to.system()));
+    note(&format!("relaying messages from {queue} to {}; press Ctrl-C to stop", to.system()));
     let stats = relay.run(stop.cancelled_owned()).await?.stats;
     let (published, refused) = (stats.acked, stats.dead_lettered);
     let text = format!("{} published, {refused} dead-lettered", several(published, "message"));
@@ -211,7 +218,7 @@ fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
     let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
     let delayed = (counts.delayed != Some(0)).then(|| {
         format!(
-            "{} with a delay would stay, and so would later ones with their keys in a keyed queue",
+            "{} with a delay would not be moved; in a keyed queue, neither would later messages with the same keys",
             terminal::messages(counts.delayed())
         )
     });

@@ -53,8 +53,9 @@ async fn declare(broker: &Broker, file: &Path) -> Result<Output> {
         ));
     }
     if let Some(queue) = topology.queues().iter().find(|queue| queue.is_exclusive()) {
-        let text =
-            format!("{queue} is exclusive, so it would end with this command; declare it in the service");
+        let text = format!(
+            "{queue} is exclusive, so it would be deleted when this command exits; declare it in the service's code"
+        );
         return Err(files::invalid(file, text));
     }
     broker.declare(&topology).await?;
@@ -83,7 +84,7 @@ pub(crate) async fn convert(broker: &Broker, Convert { queue, max_per_key, .. }:
     }
     let name = printable(queue);
     let text = match max_per_key {
-        Some(limit) => format!("queue {name} is keyed, with at most {limit} in flight for each key"),
+        Some(limit) => format!("queue {name} is keyed, with at most {limit} in flight per key"),
         None => format!("queue {name} is plain"),
     };
     Ok(Output::new(text, json!({ "queue": queue, "max_per_key": max_per_key })))
@@ -105,7 +106,7 @@ pub(crate) async fn migrate(broker: &Broker, lock_wait: Option<Duration>) -> Res
     let text = match from {
         0 => format!("created the schema, at version {to}"),
         _ if from != to => format!("migrated the schema from version {from} to {to}"),
-        _ if has_changed => format!("added the missing parts of the schema, which stays at version {to}"),
+        _ if has_changed => format!("added the missing parts of the schema, which remains at version {to}"),
         _ => format!("the schema is up to date, at version {to}"),
     };
     Ok(Output::new(text, json!({ "from": from, "to": to })).with_notes(remaining_steps))

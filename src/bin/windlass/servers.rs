@@ -26,7 +26,7 @@ pub(crate) async fn dashboard(
     let dashboard = registry.viewer()?.into_iter().fold(dashboard, Dashboard::record_viewer);
     dashboard
         .check(*listen)
-        .map_err(|error| error.with_context("the token is in", "WINDLASS_DASHBOARD_TOKEN"))?;
+        .map_err(|error| error.with_context("token variable", "WINDLASS_DASHBOARD_TOKEN"))?;
     // A mistake in the command shows here, and not only in the browser.
     status::check(overview.read().await, !watched.queues.is_empty())?;
     let (listener, address) = bind(*listen, "serve dashboard").await?;

@@ -143,7 +143,7 @@ pub(crate) fn stop_signal() -> CancellationToken {
     tokio::spawn(async move {
         windlass::shutdown_signal().await;
         stop.cancel();
-        note("stopping; a second Ctrl-C ends the program at once");
+        note("stopping; a second Ctrl-C exits immediately");
         windlass::shutdown_signal().await;
         std::process::exit(Exit::Incomplete as i32);
     });
@@ -178,7 +178,7 @@ impl Progress {
             (self.next_line_at.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
         if *next_at <= now && self.bar.is_hidden() {
             *next_at = after(now, LOG_INTERVAL);
-            note(&format!("at {position} of {total}"));
+            note(&format!("processed {position} of {total}"));
         }
     }
 
@@ -202,9 +202,10 @@ pub(crate) fn sparse_table<const N: usize>(
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     let rows = Vec::from_iter(rows);
-    let columns = Vec::from_iter((0..N).filter(|&column| {
-        !optional.contains(&header[column]) || rows.iter().any(|row| row[column] != "-")
-    }));
+    let columns =
+        Vec::from_iter((0..N).filter(|&column| {
+            !optional.contains(&header[column]) || rows.iter().any(|row| row[column] != "-")
+        }));
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(columns.iter().map(|&column| printable(header[column])));
     table.add_rows(rows.iter().map(|row| columns.iter().map(|&column| printable(&row[column]))));

@@ -85,7 +85,7 @@ pub(crate) fn peek<'a>(
         }
         let notes = [
             shown.note(body.len()),
-            are_headers_cut.then(|| "the headers are shortened; `--full` shows them".into()),
+            are_headers_cut.then(|| "the headers are truncated; `--full` shows all of them".into()),
         ];
         text.extend(notes.into_iter().flatten().map(|note| format!("\n\n({})", printable(&note))));
         text + "\n"
@@ -132,7 +132,8 @@ pub(crate) fn groups(groups: &[CauseGroup]) -> String {
             kinds(group),
         ]
     });
-    let mut text = sparse_table(&["kinds"], ["count", "cause", "last error", "oldest", "newest", "kinds"], rows);
+    let mut text =
+        sparse_table(&["kinds"], ["count", "cause", "last error", "oldest", "newest", "kinds"], rows);
     if !others.is_empty() {
         let count: u64 = others.iter().map(|group| group.count).sum();
         text += &format!("\n and {count} in {} smaller groups; `--json` shows all", others.len());
@@ -226,7 +227,7 @@ fn decoded_to_json(Decoded { id, result }: &Decoded) -> Value {
     let mut json = json!({ "schema_id": id.to_string() });
     match result.as_ref().map(|result| result.as_deref().map(parse_decoded)) {
         Some(Ok(Ok(value))) => json["value"] = value,
-        Some(Ok(Err(error))) => json["error"] = format!("{error}; leave out `--json` to see it").into(),
+        Some(Ok(Err(error))) => json["error"] = format!("{error}; omit `--json` to see the record").into(),
         Some(Err(error)) => json["error"] = error.as_str().into(),
         None => {}
     }

@@ -38,7 +38,7 @@ pub(super) async fn guard(
     let forbidden = |text| (StatusCode::FORBIDDEN, text).into_response();
     let mut response = match &access {
         _ if is_from_other_site(&request) => {
-            forbidden("Another site has caused this request; open the dashboard directly.")
+            forbidden("Cross-site requests are not allowed; open the dashboard directly.")
         }
         Access::Token(token) if !has_token(&request, token) => {
             let challenge = [(header::WWW_AUTHENTICATE, r#"Basic realm="windlass", charset="UTF-8""#)];
@@ -70,7 +70,7 @@ fn refuse_remote(request: &Request) -> Option<&'static str> {
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
     let Some(ConnectInfo(client)) = request.extensions().get::<ConnectInfo<SocketAddr>>() else {
         return Some(
-            "The dashboard cannot see the address of its client; set a token, or serve the router with \
+            "The dashboard cannot determine the client's address; set a token, or serve the router with \
              `into_make_service_with_connect_info::<SocketAddr>()`.",
         );
     };
@@ -83,7 +83,7 @@ fn refuse_remote(request: &Request) -> Option<&'static str> {
             name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(is_loopback)
         });
     (!is_loopback(client.ip()) || is_forwarded || !is_local_name).then_some(
-        "Without a token, the dashboard answers only this machine; open it as `localhost`, or set a token.",
+        "Without a token, the dashboard accepts only local requests; open it as `localhost`, or set a token.",
     )
 }
 

@@ -69,27 +69,29 @@ impl Words {
         let (thing, effect) = match task {
             Task::Redrive => (
                 "dead letter",
-                "Each returns to its queue, and starts with its first attempt. Dead letters that arrive from now on stay.",
+                "They will return to their queue with their attempts reset. Dead letters that arrive from now on are not affected.",
             ),
-            Task::Edit => (
-                "dead letter",
-                "It returns to its queue with your changes, and starts with its first attempt.",
-            ),
+            Task::Edit => {
+                ("dead letter", "It will return to its queue with your changes and with its attempts reset.")
+            }
             Task::Purge => (
                 "dead letter",
-                "Deleted messages cannot be restored. Dead letters that arrive from now on stay.",
+                "Deleted messages cannot be restored. Dead letters that arrive from now on are not affected.",
             ),
-            Task::RunNow => ("delayed message", "Each is ready at once, and keeps its attempt."),
+            Task::RunNow => {
+                ("delayed message", "They will become ready immediately. Their attempt counts do not change.")
+            }
             Task::Delete => (
                 "waiting message",
-                "Deleted messages cannot be restored. Messages that arrive from now on stay.",
+                "Deleted messages cannot be restored. Messages that arrive from now on are not affected.",
             ),
-            Task::Empty => {
-                ("message", "Deleted messages cannot be restored. The queue and its dead-letter queue stay.")
-            }
+            Task::Empty => (
+                "message",
+                "Deleted messages cannot be restored. The queue and its dead-letter queue are kept.",
+            ),
             Task::DeleteQueue => (
                 "message",
-                "Deleted messages cannot be restored, and publishers will fail. Its dead-letter queue stays.",
+                "Deleted messages cannot be restored, and publishing to this queue will fail. Its dead-letter queue is kept.",
             ),
         };
         Self { verb, participle, thing, effect, deletes: verb == "Delete" }
@@ -157,7 +159,7 @@ pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
             return Err(app.problem(
                 StatusCode::BAD_REQUEST,
                 "The selection is invalid",
-                "Use the buttons of the queue.",
+                "This action does not support these filters. Use the buttons on the queue's page.",
             ));
         }
         let status = app.idle_status(&selection).await?;
@@ -193,8 +195,8 @@ pub(super) fn show(job: &Job) -> Response {
 }
 
 fn find(app: &App, JobId { id }: &JobId) -> Result<Arc<Job>, Failure> {
-    let text = "It was not confirmed in time, or the dashboard has forgotten it. Select the messages again.";
-    app.jobs.find(id).ok_or_else(|| app.problem(StatusCode::NOT_FOUND, "No such run", text))
+    let text = "This action has expired, or the dashboard was restarted. Select the messages again.";
+    app.jobs.find(id).ok_or_else(|| app.problem(StatusCode::NOT_FOUND, "Action not found", text))
 }
 
 pub(super) async fn job(State(app): State<Arc<App>>, Query(id): Query<JobId>) -> Page {
@@ -215,7 +217,11 @@ pub(super) async fn run(
 ) -> Page {
     let job = find(&app, &id)?;
     let rate = (!form.rate.is_empty()).then(|| form.rate.parse()).transpose().map_err(|_| {
-        app.problem(StatusCode::BAD_REQUEST, "The rate is invalid", "Enter a whole number, or nothing.")
+        app.problem(
+            StatusCode::BAD_REQUEST,
+            "The rate is invalid",
+            "Enter a whole number, or leave the field empty for no limit.",
+        )
     })?;
     app.jobs.run(&job, rate);
     Ok(show(&job))

@@ -139,7 +139,7 @@ impl Jobs {
             match stop.run_until_cancelled(turn.lock()).await {
                 Some(_turn) => finish(work.await),
                 None => finish(Err(Error::new(ErrorKind::Closed, "wait for dead letters")
-                    .with_message("stopped before the start"))),
+                    .with_message("the action was cancelled before it started"))),
             }
         })
     }
@@ -257,10 +257,10 @@ impl Jobs {
             let (queue, action) = (&shared.selection.name, shared.task);
             match &result {
                 Ok(Summary { done, .. }) => {
-                    tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a run has ended")
+                    tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a dashboard action finished")
                 }
                 Err(error) => {
-                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Escaped(Chain(error)), "a run has failed")
+                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Escaped(Chain(error)), "a dashboard action failed")
                 }
             }
             *shared.stage() = Stage::Ended(result);

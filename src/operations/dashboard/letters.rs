@@ -112,7 +112,7 @@ impl App {
         };
         let message = self.look(&self.idle_status(selection).await?, selection, read).await;
         message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
-            let text = "It was redriven or deleted, or another consumer holds it.";
+            let text = "It was redriven or deleted, or another consumer is holding it.";
             self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
         })
     }
@@ -135,7 +135,9 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
     let status = app.status(&selection).await?;
     let (job, outage) = (app.jobs.running_on(&status), app.last_board(|board, now| board.outage(now)).await);
     let found = match (&job, outage) {
-        (Some(_), _) => Err("The dead letters can be read again when the run has ended.".to_owned()),
+        (Some(_), _) => {
+            Err("Dead letters cannot be shown while an action is running on this queue.".to_owned())
+        }
         (_, Some(_)) => Err("The dead letters cannot be read while the broker is unreachable.".to_owned()),
         _ => find(&app, &status, &selection).await.map_err(|error| match error.kind() {
             ErrorKind::NotFound => "This queue has no dead-letter queue.".to_owned(),
@@ -207,7 +209,7 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
     let letter = letter.as_ref();
     let facts = [
         ("Kind", kind_of(message, letter).map(Into::into)),
-        ("Cause", Some(letter.map_or("no readable reason", |letter| letter.cause.code()).into())),
+        ("Cause", Some(letter.map_or("unknown cause", |letter| letter.cause.code()).into())),
         ("Last error", letter.and_then(|letter| letter.cause.detail()).map(Into::into)),
         ("Attempts", letter.map(|letter| letter.attempts.to_string())),
         ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), app.monitor.clock.wall()))),
@@ -224,7 +226,7 @@ impl Row {
             id: text::id(message, 60),
             key: start(&message.key().unwrap_or_default(), 60),
             kind: start(kind_of(message, letter).unwrap_or_default(), 60),
-            cause: start(letter.map_or("no readable reason", |letter| letter.cause.code()), 128),
+            cause: start(letter.map_or("unknown cause", |letter| letter.cause.code()), 128),
             error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
             attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
             age: ago(letter.map(|letter| letter.at), now),
@@ -254,7 +256,7 @@ impl Groups {
             cause: group
                 .cause
                 .as_deref()
-                .unwrap_or(if group.is_rest { "other causes" } else { "no readable reason" })
+                .unwrap_or(if group.is_rest { "other causes" } else { "unknown cause" })
                 .into(),
             error: if group.is_rest {
                 "other errors".into()
@@ -269,7 +271,7 @@ impl Groups {
         let (shown, others) = groups.split_at(groups.len().min(GROUPS));
         let more = (!others.is_empty()).then(|| {
             let count = text::letters(others.iter().map(|group| group.count).sum());
-            format!("Not shown: {count} in smaller groups. Search for their cause or their error.")
+            format!("Not shown: {count} in smaller groups. Search by cause or error to see them.")
         });
         let has_kinds = shown.iter().any(|group| !group.kinds.is_empty());
         Self { rows: shown.iter().map(row).collect(), has_kinds, total: summary.done, more }

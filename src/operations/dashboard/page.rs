@@ -76,8 +76,9 @@ impl App {
     pub(super) async fn idle_status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
         let status = self.status(selection).await?;
         if self.jobs.running_on(&status).is_some() {
-            let text = "It is using this queue or its dead letters. Try again when it has ended.";
-            return Err(self.problem(StatusCode::CONFLICT, "Another run is in progress", text));
+            let text =
+                "An action is running on this queue or its dead letters. Try again when it has finished.";
+            return Err(self.problem(StatusCode::CONFLICT, "Another action is in progress", text));
         }
         Ok(status)
     }
@@ -88,7 +89,7 @@ impl App {
             ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
             _ => StatusCode::BAD_GATEWAY,
         };
-        self.problem(status, "The request has failed", Chain(error).to_string())
+        self.problem(status, "The request failed", Chain(error).to_string())
     }
 
     pub(super) fn problem(

@@ -232,7 +232,6 @@ fn describe_flow(status: &QueueStatus) -> String {
             format!("In: {}/s. Out: {}/s.", text::rate(flow.in_per_second), text::rate(flow.out_per_second))
         }
         None if status.has_counters() => "The rates are being measured.".into(),
-        None => "The rates are unknown, because the broker lacks or hides a counter of acks for this queue."
-            .into(),
+        None => "The rates are unknown, because the broker does not report acks for this queue.".into(),
     }
 }

@@ -46,7 +46,8 @@ impl Decoded {
 
     /// Returns the reason why there is an id, but no JSON.
     pub(super) fn fault(&self) -> Option<String> {
-        let unset = "no schema registry is set; pass `--registry-url`, or call `Dashboard::record_viewer`";
+        let unset = "no schema registry is configured; pass `--registry-url` (for an embedded dashboard, use \
+                     `Dashboard::record_viewer`)";
         match &self.json {
             Some(json) => json.as_ref().err().map(|error| Chain(error).to_string()),
             None => self.id.map(|_| unset.into()),

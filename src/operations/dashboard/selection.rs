@@ -100,7 +100,8 @@ impl Selection {
 
     /// Returns the URL that lists the ready messages with this key, unless the key is too long for one.
     pub(super) fn url_of_key(&self, key: &str) -> Option<String> {
-        (1..=LONGEST_ID).contains(&key.len())
+        (1..=LONGEST_ID)
+            .contains(&key.len())
             .then(|| Self { key: key.into(), ..self.of_list(Some(List::Ready)) }.list_url())
     }
 
@@ -117,7 +118,13 @@ impl Selection {
     }
 
     pub(super) fn has_filter(&self) -> bool {
-        *self != Self { skip: self.skip, oldest_first: self.oldest_first, read_all: self.read_all, ..self.all() }
+        *self
+            != Self {
+                skip: self.skip,
+                oldest_first: self.oldest_first,
+                read_all: self.read_all,
+                ..self.all()
+            }
     }
 
     pub(super) fn is_delayed(&self) -> bool {

@@ -42,7 +42,7 @@ impl DeadLetters {
         // A queue with the name of the topic has never had this message.
         if message.headers().get(DeadLetter::TOPIC).is_some() {
             return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
-                "the dead letters of the topic \"{queue}\" cannot be redriven; export and purge those with the header `{}`",
+                "the dead letters of the topic \"{queue}\" cannot be redriven; export and purge the dead letters that have the header `{}`",
                 DeadLetter::TOPIC
             )));
         }

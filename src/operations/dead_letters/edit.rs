@@ -59,7 +59,7 @@ impl Edit {
                 .or_else(|| encoding_fault(body))
                 .filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
             {
-                let text = format!("the dead letter is JSON, and the new body is not: {fault}; correct it");
+                let text = format!("the new body must be valid JSON, like the original: {fault}");
                 return Err(Error::new(ErrorKind::Invalid, "edit").with_message(text));
             }
             message = without_labels(message).with_body(body.clone());

@@ -65,7 +65,7 @@ impl DeadLetters {
         if let Err(error) = hold(Hold::Release).await {
             tracing::warn!(
                 target: "windlass::dead_letters", error = %Escaped(Chain(&error)),
-                "the dead letter stays taken for a minute"
+                "failed to release a dead letter after its redrive failed; it will be available again in a minute"
             );
         }
         Err(error)

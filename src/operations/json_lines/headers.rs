@@ -47,7 +47,7 @@ pub(super) fn read(table: Map<String, Value>) -> Result<Headers> {
     let read = |(name, value): (String, Value)| match read_value(value) {
         Some(value) => Ok((name, value)),
         None => Err(invalid(format!(
-            "the header {name:?} has an unknown type, or is out of range; see `windlass::json_lines`"
+            "the header {name:?} has an unknown type or an out-of-range value; see `windlass::json_lines` for the format"
         ))),
     };
     table.into_iter().map(read).collect()

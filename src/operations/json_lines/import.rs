@@ -210,7 +210,7 @@ impl Import {
         let (bytes, max) = (line.bytes, self.max_line_bytes);
         if bytes > max {
             return Err(invalid(format!(
-                "the line has {bytes} bytes, at most {max} are allowed; shorten it, or raise `max_line_bytes`"
+                "the line has {bytes} bytes, which exceeds the limit of {max}; shorten it, or raise `max_line_bytes`"
             )));
         }
         let add =
@@ -225,7 +225,9 @@ impl Import {
         if *in_a_row < MAX_BAD_LINES {
             return Ok(());
         }
-        let text = format!("{MAX_BAD_LINES} lines in a row are bad; check the input and the queue");
+        let text = format!(
+            "stopped after {MAX_BAD_LINES} bad lines in a row; check the input format and the limits of the queue"
+        );
         Err(invalid(text).with_context("line", number.to_string()))
     }
 }

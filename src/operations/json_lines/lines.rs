@@ -71,8 +71,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 Err(_) if index == 0 => continue,
                 _ => {}
             }
-            let text = "this JSON spans several lines, and each line would be a message; convert it with `jq -c .`, or with \
-                        `jq -c '.[]'` for one message from each element of an array";
+            let text = "this JSON value spans several lines, but each message must be on one line; convert it with \
+                        `jq -c .`, or with `jq -c '.[]'` to publish each element of an array";
             return Err(Error::new(ErrorKind::Invalid, OPERATION)
                 .with_message(text)
                 .with_context("line", first.number.to_string()));

@@ -76,16 +76,20 @@ impl Content {
 
     pub(super) fn in_flight_caveat(&self) -> Option<String> {
         match self.survey.in_flight() {
-            Count::Exact(count @ 1..) => Some(format!("the {count} in flight stay")),
-            Count::Approximate(count @ 1..) => Some(format!("about {count} in flight stay")),
-            Count::Unknown if self.has_consumer() => Some("an unknown number in flight stay".to_owned()),
+            Count::Exact(count @ 1..) => Some(format!("messages in flight ({count}) will not be deleted")),
+            Count::Approximate(count @ 1..) => {
+                Some(format!("messages in flight (about {count}) will not be deleted"))
+            }
+            Count::Unknown if self.has_consumer() => {
+                Some("any messages in flight will not be deleted".to_owned())
+            }
             _ => None,
         }
     }
 
     pub(super) fn wait_queue_caveat(&self) -> Option<String> {
-        const TEXT: &str = "delayed messages stay in their wait queues, and arrive later if the queue exists; to include \
-            them, pass `--admin-url`, or set `Connector::management_api`";
+        const TEXT: &str = "delayed messages will remain in their wait queues, and will be delivered later if the queue \
+            exists; to delete them too, pass `--admin-url`, or set `Connector::management_api`";
         self.lacks_wait_queues.then(|| TEXT.to_owned())
     }
 }

@@ -22,8 +22,8 @@ const BATCH: usize = 1_000;
 /// The number of keys that emptying a queue holds at once.
 const ROUND: usize = 10_000;
 
-const GAP: &str =
-    "the queue keeps the order of each key, and the later messages of these keys will run without them";
+const GAP: &str = "this queue is ordered by key; once these messages are deleted, later messages with the same keys will run \
+     without them";
 
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///
@@ -116,8 +116,7 @@ impl WaitingMessages {
 
     /// Plans to end the delays in wait queues, which can only be read from their heads.
     async fn plan_wait_queues(&self, operation: &'static str) -> Result<Option<Plan>> {
-        const UNLISTED: &str =
-            "AMQP cannot find the wait queues; pass `--admin-url`, or set `Connector::management_api`";
+        const UNLISTED: &str = "finding the wait queues requires the management API; pass `--admin-url`, or set `Connector::management_api`";
         let selects_all = self.conditions == Conditions::default() && !self.parts.is_empty();
         if self.broker.live_facts().retries != RetryPlace::WaitQueues || !selects_all {
             return Ok(None);
@@ -132,7 +131,7 @@ impl WaitingMessages {
         let keys = Vec::from_iter(keys.take(self.limit));
         let caveat = (content.delayed_in_place > 0).then(|| {
             format!(
-                "about {} messages stay delayed, because RabbitMQ itself delays them",
+                "about {} messages will remain delayed, because RabbitMQ itself is delaying them",
                 content.delayed_in_place
             )
         });
@@ -148,7 +147,7 @@ impl WaitingMessages {
                 }
                 Key::InFlight(_) => {
                     found.fixed += 1;
-                    found.reason.get_or_insert("a consumer has the message; stop that consumer first");
+                    found.reason.get_or_insert("the message is in flight; stop its consumer first");
                 }
                 key => found.keys.push(key),
             }
@@ -226,7 +225,7 @@ impl Plan {
             let stats = content.survey.stats;
             let reason = messages.clone().limit(BATCH).find_some("empty queue").await?.reason;
             let caveats = [
-                reason.map(|reason| format!("some messages stay, because {reason}")),
+                reason.map(|reason| format!("some messages cannot be deleted, because {reason}")),
                 messages.hidden_retries_caveat().await?.or(content.in_flight_caveat()),
                 messages.broker.keeps_order(&messages.queue).await.then(|| GAP.to_owned()),
             ];

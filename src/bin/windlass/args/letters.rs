@@ -13,35 +13,35 @@ const FILTERS: [&str; 10] =
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dlq {
-    /// Count dead letters by their cause and their last error
+    /// Count dead letters, grouped by cause and last error
     Summary(Selection),
-    /// List dead letters, 20 by default
+    /// List dead letters (the first 20 by default)
     List(Selection),
-    /// Show the headers and the body of dead letters, 1 by default
+    /// Show the headers and body of dead letters (the first one by default)
     Peek {
         #[command(flatten)]
         selection: Selection,
 
-        /// Do not shorten long bodies and headers
+        /// Show long bodies and headers in full
         #[arg(long)]
         full: bool,
     },
-    /// Write dead letters as JSON Lines that `publish` reads, all by default. They stay in their queue
+    /// Print dead letters as JSON Lines without removing them. `publish` can import the output
     Export(Selection),
-    /// Publish dead letters to their queue again as first attempts, all by default
+    /// Move dead letters back to their queue and reset their attempts (all by default)
     Redrive {
         #[command(flatten)]
         selection: Selection,
 
-        /// Redrive at most this many per second
+        /// Maximum number of dead letters to redrive per second
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
 
-        /// Also redrive dead letters that name no queue, such as those that Spring has written
+        /// Also redrive dead letters that do not record their original queue, such as those written by Spring
         #[arg(long)]
         include_unknown_origin: bool,
 
-        /// Count the dead letters that would be redriven, and change nothing
+        /// Show what would be redriven, without changing anything
         #[arg(long)]
         dry_run: bool,
 
@@ -49,7 +49,7 @@ pub(crate) enum Dlq {
         #[arg(long, hide = true, value_name = "AGE", value_parser = humantime::parse_duration, conflicts_with = "newer_than")]
         younger_than: Option<Duration>,
     },
-    /// Change one dead letter, and redrive it. Without a change in an option, opens its body in VISUAL or EDITOR
+    /// Edit one dead letter and redrive it. Opens the body in $VISUAL or $EDITOR unless a flag specifies the change
     Edit {
         #[command(flatten)]
         selection: Selection,
@@ -60,12 +60,12 @@ pub(crate) enum Dlq {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Delete dead letters
+    /// Permanently delete dead letters
     Purge {
         #[command(flatten)]
         selection: Selection,
 
-        /// Delete all dead letters. Required if no other option selects some
+        /// Delete all dead letters. Required unless you pass a filter
         #[arg(long, required_unless_present_any = FILTERS, conflicts_with_all = FILTERS)]
         all: bool,
 
@@ -76,44 +76,45 @@ pub(crate) enum Dlq {
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
-    /// The queue, such as `orders`
+    /// Queue whose dead letters to use, such as `orders`
     pub(crate) queue: String,
 
-    /// Only dead letters with this cause, or whose last attempt had it, such as `terminal` or `panic`. Can be repeated
+    /// Select dead letters by cause, such as `terminal` or `panic`. Also matches the last attempt's cause. Can be
+    /// repeated
     #[arg(long = "cause", value_name = "CODE")]
     pub(crate) causes: Vec<String>,
 
     #[command(flatten)]
     pub(crate) filter: Filter,
 
-    /// Only messages that were dead-lettered at least this long ago, such as 2h
+    /// Select messages that were dead-lettered at least this long ago, such as 2h
     #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
     pub(crate) older_than: Option<Duration>,
 
-    /// Only messages that were dead-lettered less than this long ago, such as 30m
+    /// Select messages that were dead-lettered less than this long ago, such as 30m
     #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
     pub(crate) newer_than: Option<Duration>,
 
-    /// Show the newest dead letters first, and let `--limit` select those
+    /// Start with the newest dead letters, so that `--limit` selects the most recent ones
     #[arg(long)]
     pub(crate) newest_first: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Changes {
-    /// The new body
+    /// Replace the body with this text
     #[arg(long, value_name = "TEXT")]
     pub(crate) set_body: Option<String>,
 
-    /// A file with the new body
+    /// Replace the body with the contents of this file
     #[arg(long, short, conflicts_with = "set_body")]
     pub(crate) file: Option<PathBuf>,
 
-    /// A header to set. Can be repeated
+    /// Add or replace a header. Can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_header)]
     pub(crate) set_header: Vec<(String, String)>,
 
-    /// A header to remove. Can be repeated
+    /// Remove a header. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) remove_header: Vec<String>,
 }

@@ -4,22 +4,23 @@ use clap::builder::NonEmptyStringValueParser as Text;
 use clap::{ArgGroup, Args, Subcommand};
 
 /// The options that select waiting messages.
-const FILTERS: [&str; 9] = ["kinds", "keys", "errors", "ids", "headers", "texts", "limit", "ready", "delayed"];
+const FILTERS: [&str; 9] =
+    ["kinds", "keys", "errors", "ids", "headers", "texts", "limit", "ready", "delayed"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Messages {
-    /// List waiting messages with their due times and last errors, 20 by default
+    /// List waiting messages without consuming them (the first 20 by default)
     List(Selection),
-    /// Show the headers and the body of waiting messages, 1 by default
+    /// Show the headers and body of waiting messages (the first one by default)
     Peek {
         #[command(flatten)]
         selection: Selection,
 
-        /// Do not shorten long bodies and headers
+        /// Show long bodies and headers in full
         #[arg(long)]
         full: bool,
     },
-    /// End the delays of messages, all by default
+    /// Make delayed messages ready immediately (all by default)
     RunNow {
         #[command(flatten)]
         selection: Selection,
@@ -27,7 +28,7 @@ pub(crate) enum Messages {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Delete the waiting messages that an option selects. To delete all, use `empty`
+    /// Delete the waiting messages that match a filter. To delete all messages, use `windlass empty`
     #[command(group(ArgGroup::new("filter").args(FILTERS).multiple(true).required(true)))]
     Delete {
         #[command(flatten)]
@@ -51,18 +52,18 @@ impl Messages {
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
-    /// The queue, such as `orders`
+    /// Queue name, such as `orders`
     pub(crate) queue: String,
 
-    /// Only messages that wait for a consumer
+    /// Select messages that are ready for a consumer
     #[arg(long, conflicts_with = "delayed")]
     pub(crate) ready: bool,
 
-    /// Only messages that wait for a retry, or were published with a delay
+    /// Select messages that are waiting for a retry or were published with a delay
     #[arg(long)]
     pub(crate) delayed: bool,
 
-    /// Only messages that a consumer has fetched and not settled. They cannot be changed
+    /// Select messages that a consumer has fetched but not yet settled. They can be viewed, but not changed
     #[arg(long, conflicts_with_all = ["ready", "delayed"])]
     pub(crate) in_flight: bool,
 
@@ -72,7 +73,7 @@ pub(crate) struct Selection {
 
 #[derive(Debug, Args)]
 pub(crate) struct Filter {
-    /// Only messages of this kind, such as `order.created`. Can be repeated
+    /// Select messages of this kind, such as `order.created`. Can be repeated
     #[arg(long = "kind", value_name = "KIND", value_parser = Text::new())]
     pub(crate) kinds: Vec<String>,
 
@@ -80,23 +81,23 @@ pub(crate) struct Filter {
     #[arg(long = "key", value_name = "KEY", value_parser = Text::new())]
     pub(crate) keys: Vec<String>,
 
-    /// Only messages whose last error contains this text. Can be repeated
+    /// Select messages whose last error contains this text. Can be repeated
     #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]
     pub(crate) errors: Vec<String>,
 
-    /// Only messages with this header, or with this value in it. Can be repeated
+    /// Select messages that have this header, optionally with this value. Can be repeated
     #[arg(long = "header", value_name = "NAME[=VALUE]", value_parser = Text::new())]
     pub(crate) headers: Vec<String>,
 
-    /// Only messages whose body contains this text. Can be repeated
+    /// Select messages whose body contains this text. Can be repeated
     #[arg(long = "body-contains", value_name = "TEXT", value_parser = Text::new())]
     pub(crate) texts: Vec<String>,
 
-    /// Only the message with this id. Can be repeated
+    /// Select the message with this id. Can be repeated
     #[arg(long = "id", value_name = "ID")]
     pub(crate) ids: Vec<String>,
 
-    /// At most this many messages
+    /// Maximum number of messages to select
     #[arg(long, short = 'n', value_name = "COUNT")]
     pub(crate) limit: Option<usize>,
 }
@@ -124,14 +125,14 @@ pub(crate) struct Consent {
     #[arg(long, short)]
     pub(crate) yes: bool,
 
-    /// Show what would happen, and change nothing
+    /// Show what would happen, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct WholeQueue {
-    /// The queue, such as `orders`
+    /// Queue name, such as `orders`
     pub(crate) queue: String,
 
     #[command(flatten)]

@@ -10,26 +10,26 @@ use super::super::files;
 use super::{has_password, variable};
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Schema registry")]
+#[command(next_help_heading = "Schema registry options")]
 pub(crate) struct Registry {
-    /// The registry with which Avro and JSON Schema records are shown as JSON, without a password. Further headers are in
-    /// WINDLASS_REGISTRY_HEADERS, with `Name: value` on each line [default: WINDLASS_REGISTRY_URL]
+    /// Schema registry URL, used to show Avro and JSON Schema records as JSON. Must not contain a password. Set HTTP
+    /// headers in WINDLASS_REGISTRY_HEADERS, one `Name: value` per line [default: $WINDLASS_REGISTRY_URL]
     #[arg(long, global = true, value_name = "URL")]
     registry_url: Option<String>,
 
-    /// The schema context of the producers, such as .staging
+    /// Schema context that the producers use, such as `.staging`
     #[arg(long, global = true, value_name = "NAME")]
     registry_context: Option<String>,
 
-    /// A PEM file with further certificate authorities for the registry
+    /// PEM file with additional CA certificates to trust for the registry
     #[arg(long, global = true, value_name = "FILE")]
     registry_ca_file: Option<PathBuf>,
 
-    /// A PEM file with a client certificate for the registry
+    /// PEM file with the client certificate for the registry
     #[arg(long, global = true, value_name = "FILE")]
     registry_certificate_file: Option<PathBuf>,
 
-    /// A PEM file with the key of that certificate
+    /// PEM file with the client certificate's private key
     #[arg(long, global = true, value_name = "FILE")]
     registry_key_file: Option<PathBuf>,
 }
@@ -53,7 +53,7 @@ impl Registry {
         }
         let headers = variable("WINDLASS_REGISTRY_HEADERS").unwrap_or_default();
         for line in headers.lines().filter(|line| !line.trim().is_empty()) {
-            let text = "a line of WINDLASS_REGISTRY_HEADERS has no colon; write `Name: value`";
+            let text = "invalid line in WINDLASS_REGISTRY_HEADERS; expected `Name: value`";
             let (name, value) = line.split_once(':').ok_or_else(|| invalid(text))?;
             registry = registry.header(name.trim(), value);
         }
@@ -70,7 +70,7 @@ impl Registry {
         let url = self.registry_url.clone().or_else(|| variable("WINDLASS_REGISTRY_URL"));
         let files = [&self.registry_ca_file, &self.registry_certificate_file, &self.registry_key_file];
         if url.is_none() && (self.registry_context.is_some() || files.into_iter().any(Option::is_some)) {
-            return Err(invalid("the options for a schema registry need its URL; pass `--registry-url`"));
+            return Err(invalid("missing schema registry URL; pass `--registry-url`"));
         }
         Ok(url)
     }
@@ -78,9 +78,8 @@ impl Registry {
 
 /// The error does not quote the path, which may be a key that was passed by mistake.
 fn read(option: &str, file: &Path) -> Result<String> {
-    files::read_text(file).map_err(|error| {
-        invalid(&format!("cannot read the file of `{option}`; check its path")).with_source(error)
-    })
+    files::read_text(file)
+        .map_err(|error| invalid(&format!("cannot read the `{option}` file")).with_source(error))
 }
 
 fn invalid(text: &str) -> Error {

@@ -1,7 +1,7 @@
 //! Reads the service file and the password file of libpq.
 
-use std::path::{Path, PathBuf};
 use std::io;
+use std::path::{Path, PathBuf};
 
 use crate::error::{Escaped, Result};
 use crate::network::small_file;
