@@ -111,7 +111,7 @@ async fn bodies_stay_as_they_are_and_each_bad_line_is_named() {
         (5, "UTF-8"),
         (6, "1000 bytes"),
         (8, "`bdy`"),
-        (9, "format 2"),
+        (9, "version 2"),
         (10, "\"shard\""),
         (11, "column 3"),
     ];

@@ -83,7 +83,7 @@ async fn the_messages_of_a_killed_run_are_awaited_and_delayed_ones_are_reported(
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
     assert_eq!(result(fixture.run(|transfer| transfer).await), (2, 1, true));
-    assert_eq!(logs.count("messages that another receiver holds"), 1, "{}", logs.text());
+    assert_eq!(logs.count("messages that another consumer is holding"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

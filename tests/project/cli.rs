@@ -60,7 +60,7 @@ async fn run_json(memory: &MemoryBroker, line: &str) -> Value {
 #[tokio::test]
 async fn create_adds_the_missing_queues() {
     let (memory, orders) = orders_with(&["a"]).await;
-    let expected = "queue orders exists\nqueue mails exists".to_owned();
+    let expected = "queue orders is ready\nqueue mails is ready".to_owned();
     assert_eq!(run(&memory, "create orders mails").await, (expected, true));
     assert_eq!(run_json(&memory, "create mails").await, json!([{ "queue": "mails" }]));
     assert_eq!(run_json(&memory, "status mails").await[0]["dead_letters"], 0);
@@ -132,7 +132,7 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("publish orders {} --header tenant", None, 2, "NAME=VALUE"),
         ("publish orders {} --group billing", Some("memory:"), 2, "remove them"),
         ("publish orders --file missing.jsonl", Some("memory:"), 2, "missing.jsonl"),
-        ("move orders orders", Some("memory:"), 2, "its own destination"),
+        ("move orders orders", Some("memory:"), 2, "to itself"),
         ("move a b --to-url amqp://guest:secret@localhost", Some("memory:"), 2, "WINDLASS_TO_URL"),
         ("create", Some("memory:"), 2, "QUEUE"),
         ("create orders a\u{1b}b", Some("memory:"), 2, "control characters"),
@@ -145,7 +145,13 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("status orders", Some("ftp://guest:secret@localhost"), 2, "unknown URL"),
         ("status orders", Some("cache:6380,password=secret,ssl=True"), 2, "`rediss://:password@host:port`"),
         ("status orders --url SASL_SSL://host", None, 2, "`kafka://user:password@"),
-        ("status orders", Some("memory:"), 3, "queue \"orders\" does not exist"),
+        (
+            "status orders",
+            Some("memory:"),
+            3,
+            "queue \"orders\" does not exist; create it with `windlass create`",
+        ),
+        ("create orders --max-per-key 0", Some("memory:"), 2, "`--max-per-key`"),
         ("dlq list orders --url memory:", Some("ftp:"), 3, "queue \"orders.dlq\" does not exist"),
     ] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
@@ -197,4 +203,23 @@ async fn commands_take_the_options_of_a_source() {
     assert_eq!(run_json(&memory, "--dead-letter-queue failed dlq redrive orders").await["redriven"], 1);
     assert_eq!(run_json(&memory, "status orders --dead-letter-queue failed").await[0]["dead_letters"], 0);
     assert!(Cli::try_parse_from(["windlass", "status", "orders", "--body", "payload"]).is_err());
+}
+
+#[test]
+fn warnings_advise_commands_and_user_data_stays_as_it_is() {
+    let file = crate::support::sqlite::File::new();
+    let run = |line: &str| {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
+        let output = program.args(line.split(' ')).env("WINDLASS_URL", file.url()).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    run("create orders");
+    let converted = run("convert orders --max-per-key 1");
+    assert!(
+        converted.contains("`windlass convert orders --plain`") && !converted.contains("convert_queue"),
+        "{converted}"
+    );
+    run("publish orders.dlq `create_queue` --id a");
+    assert!(run("dlq peek orders").contains("`create_queue`"));
+    assert!(run("dlq edit orders --id a --set-body `create_queue` --dry-run").contains("`create_queue`"));
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 #[cfg(feature = "cli")]
+mod advice;
 mod cli;
 mod layers;
 mod logs;

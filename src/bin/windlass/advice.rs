@@ -58,7 +58,10 @@ pub(crate) const ONLY_IN_CODE: &[&str] = &[
 
 /// Returns an error or a warning that advises commands and flags. Never pass it a message body or other user data.
 pub(crate) fn for_cli(text: &str) -> String {
-    let mut text = text.replace("`group` option", "option `group`").replace(" of the module `admin`", "");
+    // The library has two spellings for these.
+    let mut text = text
+        .replace("`group` option", "option `group`")
+        .replace("an `admin::Deployment`", "the `Deployment`");
     for (name, replacement) in REPLACEMENTS {
         remove_alternative(&mut text, name, replacement);
         text = text.replace(name, replacement);

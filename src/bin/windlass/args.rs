@@ -50,6 +50,7 @@ const PUBLISH_HELP: &str = r#"JSON Lines:
     {"windlass_message": 1, "id": "m-1", "headers": {"windlass-key": "item-7"}, "body": "{\"item\": 7}"}
   Its other optional fields are content_type, content_encoding, correlation_id, route, amqp, and body_base64 for a
   binary body. A header is a JSON value, or a typed value such as {"$i32": 3} or {"$bytes": "AP8="}.
+  On an SQS FIFO queue, set the header MessageGroupId as well.
 
 Latest-only messages:
   To let each message replace older waiting messages with the same key (`latest_only`), pass

@@ -25,7 +25,7 @@ use crate::source::DeadLetter;
 /// The number of dead letters that a page reads, unless the user asks for all.
 const SAMPLE: usize = 10_000;
 
-/// The same on RabbitMQ and SQS, which can show a message only by delivering it.
+/// The same on RabbitMQ and SQS, which can show a message only by delivering it, and for custom drivers, which may have to.
 const DELIVERED_SAMPLE: usize = 1_000;
 
 /// The number of groups on a page.

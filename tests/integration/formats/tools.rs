@@ -106,7 +106,7 @@ async fn the_cli_does_not_indent_a_huge_record() {
     let zeros = json!(vec![0; 600_000]).to_string();
     let orders = Orders::with(gzipped(framed(id, zeros.as_bytes()))).await;
     let shown = orders.json(&[("WINDLASS_REGISTRY_URL", &server.url)]).await;
-    assert_eq!(shown["decoded"]["error"], "the JSON exceeds 1 MiB; leave out `--json` to see it");
+    assert_eq!(shown["decoded"]["error"], "the JSON exceeds 1 MiB; omit `--json` to see the record");
 }
 
 #[tokio::test]

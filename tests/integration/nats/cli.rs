@@ -56,7 +56,7 @@ async fn the_program_takes_the_consumer_of_an_existing_stream_as_the_group() {
         ("dlq list ORDERS --group billing", 0, "ORDERS-1"),
         ("dlq redrive ORDERS --group billing", 0, "1 of 1 dead letters redriven"),
         ("status ORDERS --group billing --json", 0, r#""ready": 1"#),
-        ("status ORDERS", 3, "`group`"),
+        ("status ORDERS", 3, "`--group`"),
         ("status missing", 3, "\"missing\" does not exist"),
     ] {
         let text = run(&nats.url(), command, code).await;

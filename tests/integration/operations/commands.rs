@@ -123,7 +123,7 @@ async fn dead_letters_are_found_exported_and_redriven(site: Site) {
 
 async fn messages_are_published_counted_and_moved(site: Site) {
     let program = &site.program;
-    program.run("create inbox outbox").await.expect(0, &["inbox exists"]);
+    program.run("create inbox outbox").await.expect(0, &["inbox is ready"]);
     program
         .run("publish inbox hello --id first --header tenant=acme")
         .await

@@ -1,7 +1,7 @@
 //! The commands say what they cannot keep, and what they leave behind.
 
 use windlass::Message;
-use windlass::source::Cause;
+use windlass::source::{Cause, SourceOptions};
 
 use crate::sites::{Site, numbered};
 use crate::web::Web;
@@ -13,6 +13,9 @@ async fn each_command_names_the_caveats_of_its_broker_before_it_acts() {
     site.broker.create_queue("parcels").await.unwrap();
     let web = Web::of_program(&site.program, "dashboard").await;
     assert!(web.get(&web.plan("plan-redrive?name=orders").await).await.contains("Nats-Msg-Id"));
+
+    let redrive = site.program.run("dlq redrive orders --dry-run").await;
+    assert!(!redrive.notes.contains("`windlass-subject`"), "the stream has no other readers: {redrive:?}");
 
     let export = site.program.run("dlq export orders").await.output;
     for option in [" --dry-run", ""] {
@@ -33,4 +36,17 @@ async fn a_redrive_that_only_leaves_messages_behind_is_incomplete() {
     site.program.run("dlq redrive orders").await.expect(0, &["1 of 2", "`--id`"]);
     site.program.run("dlq redrive orders").await.expect(4, &["0 of 1", "`--id`"]);
     site.program.run("dlq redrive orders --id stray").await.expect(0, &["1 of 1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_on_redis_warns_about_other_groups_only_if_there_are_some() {
+    let site = Site::redis().await;
+    site.fail("orders", numbered(2), |_| Cause::new("terminal")).await;
+    for option in ["--dry-run", "--limit 1"] {
+        let ran = site.program.run(&format!("dlq redrive orders {option}")).await;
+        assert_eq!((ran.code, &*ran.notes), (0, ""));
+    }
+    let options = SourceOptions::default().with_group("audit");
+    let _other = site.broker.source_with("orders", &options).await.unwrap();
+    site.program.run("dlq redrive orders").await.expect(0, &["only windlass reads"]);
 }

@@ -175,7 +175,7 @@ async fn a_slow_redrive_shows_its_progress_and_can_be_stopped() {
     orders.until(|orders| orders.messages().len() >= 2).await.unwrap();
     assert!(web.get(&job.replace("job?", "job-live?")).await.contains(" of 1,000 dead letters redriven…"));
     web.plan(&job.replace("job?", "stop?")).await;
-    web.until(&job, "Not reached").await;
+    web.until(&job, "Not processed").await;
     assert_eq!(orders.messages().len() + orders.dead_letters().len(), 1_000);
 }
 
@@ -216,7 +216,7 @@ async fn a_failed_job_shows_its_error() {
     assert_eq!(orders.dead_letters().len(), 2);
 }
 
-/// A broker of another author, which counts the calls that read messages. Its sources never open.
+/// A broker of another author, which counts the messages that are asked for. Its sources never open.
 struct Watched(Broker, Arc<AtomicU32>);
 
 impl Backend for Watched {
@@ -246,7 +246,7 @@ impl Backend for Watched {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        self.1.fetch_add(1, Ordering::SeqCst);
+        self.1.fetch_add(limit.try_into().unwrap(), Ordering::SeqCst);
         self.0.browse(queue, limit).boxed()
     }
 }
@@ -269,6 +269,38 @@ async fn live_counts_read_no_message_and_a_running_job_keeps_readers_out() {
     let page = web.get("queue?name=orders").await;
     assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", &[]).await, 409);
     assert!(page.contains("Show its progress") && !page.contains("declined"), "{page}");
+}
+
+#[tokio::test]
+async fn the_page_of_a_long_dead_letter_queue_reads_only_its_start_and_says_so() {
+    let memory = MemoryBroker::new();
+    let reads = Arc::new(AtomicU32::new(0));
+    memory.queue("orders");
+    let dead_letters = memory.queue("orders.dlq");
+    // A custom driver has the smaller sample.
+    (0..1_000).for_each(|number| dead_letters.publish(letter(&format!("m-{number}"), "terminal", "")));
+    let broker = Broker::new(Watched(memory.broker(), Arc::clone(&reads)));
+    let web = Web::serve(Dashboard::new(Overview::new(&broker).queues(["orders"]))).await;
+    assert!(!web.get("queue?name=orders&id=m-1").await.contains("partial"), "it has read all");
+
+    (0..2).for_each(|_| dead_letters.publish(letter("late", "panic", "")));
+    for (filter, text) in [("", ">m-0<"), ("&cause=panic", "0 of the first 1,000 dead letters")] {
+        reads.store(0, Ordering::SeqCst);
+        let page = web.get(&format!("queue?name=orders{filter}")).await;
+        assert_eq!(reads.load(Ordering::SeqCst), 1_000);
+        for text in [text, "This summary is partial", "has 1,002 dead letters", "read_all=true"] {
+            assert!(page.contains(text), "{text}: {page}");
+        }
+        assert!(!page.contains("Newest first") && !page.contains("another consumer"), "{page}");
+        assert_eq!(page.contains("plan-purge"), page.contains("apply to the whole queue"));
+    }
+    let page = web.get("queue?name=orders&cause=panic&read_all=true").await;
+    assert!(page.contains("2 of 1,002 dead letters") && !page.contains("partial"), "{page}");
+    assert!(web.get(&web.plan("plan-purge?name=orders").await).await.contains("Delete 1,002 dead letters?"));
+
+    (0..9_000).for_each(|_| dead_letters.publish(letter("later", "panic", "")));
+    let web = Web::serve(Dashboard::new(Overview::new(&memory.broker()))).await;
+    assert!(web.get("queue?name=orders&id=m-1").await.contains("1 of the first 10,000 dead letters"));
 }
 
 #[tokio::test]

@@ -123,7 +123,7 @@ async fn a_body_that_looks_like_a_file_gets_a_hint() {
         );
     }
     assert_eq!(site.program.run(r#"publish orders "a.json""#).await.notes, "");
-    assert!(site.program.run(r#"publish orders {"a":1"#).await.notes.contains("starts like JSON"));
+    assert!(site.program.run(r#"publish orders {"a":1"#).await.notes.contains("looks like JSON"));
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn a_large_message_is_shortened_with_a_note() {
     site.fill("orders", [message]).await;
     for command in ["dlq", "messages"] {
         let short = site.program.run(&format!("{command} peek orders")).await;
-        short.expect(0, &["only the first 16384 of 5000000 bytes; `--full`", "headers are shortened"]);
+        short.expect(0, &["only the first 16384 of 5000000 bytes; `--full`", "headers are truncated"]);
         let listed = site.program.run(&format!("{command} list orders")).await;
         listed.expect(0, &["xxx"]);
         assert!(short.output.len() < 30_000 && listed.output.len() < 2_000);
@@ -154,10 +154,10 @@ async fn the_newest_dead_letter_is_edited_in_an_editor_whose_text_is_never_lost(
             site.program.clone().with("EDITOR", editor).with("PATH", &std::env::var("PATH").unwrap());
         program.run("dlq edit orders --newest-first --limit 1 --yes").await
     };
-    edit("false").await.expect(2, &["nothing is sent"]);
+    edit("false").await.expect(2, &["nothing was redriven"]);
     let mistyped = edit("sed -i 's/}//'").await;
-    mistyped.expect(2, &["the new body is not"]);
-    let path = mistyped.notes.split("stays in ").nth(1).unwrap().split(',').next().unwrap();
+    mistyped.expect(2, &["the new body must be valid JSON"]);
+    let path = mistyped.notes.split("saved in ").nth(1).unwrap().split(';').next().unwrap();
     assert_eq!(std::fs::read_to_string(path).unwrap(), r#"{"number": 2"#);
     std::fs::remove_file(path).unwrap();
     edit("sed -i 's/number/count/'").await.expect(0, &["2 edited and redriven"]);

@@ -157,7 +157,7 @@ async fn empty(site: &Site) {
     let program = &site.program;
     let count = program.json("empty live --dry-run").await["deleted"].clone();
     assert!(count.as_u64() >= Some(3), "{count}");
-    program.run("empty live").await.expect(4, &["Empty live, and delete", "nothing deleted"]);
+    program.run("empty live").await.expect(4, &["Empty live and delete", "nothing deleted"]);
     assert_eq!(program.json("empty live --yes").await["deleted"], count);
     let is_empty = |status: &Value| status["ready"] == 0 && status["delayed"].as_u64().unwrap_or(0) == 0;
     site.status_until("live", "the queue is empty", is_empty).await;
@@ -231,7 +231,7 @@ async fn the_tools_name_the_system_and_list_the_messages_in_flight_where_the_bro
             site.program
                 .run(&format!("messages delete {queue} --in-flight --id job-7 --yes"))
                 .await
-                .expect(1, &["a consumer has"]);
+                .expect(1, &["is in flight"]);
         } else {
             listed.expect(1, &["list messages"]);
         }

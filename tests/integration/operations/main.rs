@@ -27,6 +27,7 @@ mod relay;
 mod sites;
 mod situations;
 mod sizes;
+mod small_files;
 mod stopping;
 mod tls;
 mod unacked;

@@ -54,7 +54,7 @@ async fn a_move_shows_its_progress_and_stops_without_duplicates() {
     let child = from.program.start(&format!("{command} --rate 10"));
     until("the move is running", async || to.broker.stats("orders.dlq").await.unwrap().ready > 30).await;
     terminate(&child);
-    finish(child).await.expect(4, &[" of 2000", "run this again"]);
+    finish(child).await.expect(4, &[" of 2000", "run the command again"]);
     from.program.run(&command).await.expect(0, &["moved"]);
     assert_eq!(count(&to).await, (2_000, 2_000));
 }

@@ -45,7 +45,7 @@ async fn each_page_stays_small_and_keeps_its_direction_whatever_a_message_contai
                 &text[..3]
             );
         }
-        assert!(letter.contains("only the start") && letter.contains("more."));
+        assert!(letter.contains("is truncated") && letter.contains("more."));
         assert_eq!(letters.contains("⟨U+202E⟩"), text.starts_with('\u{202e}'));
     }
 }

@@ -110,5 +110,8 @@ async fn a_relay_without_a_destination_or_an_outbox_does_not_start() {
     site.broker.create_queue("outbox").await.unwrap();
     site.program.run("relay outbox").await.expect(2, &["WINDLASS_TO_URL"]);
     site.program.run("relay outbx --to-url memory:").await.expect(3, &["outbox"]);
-    site.program.run("relay outbox --to-url memory: --max-concurrent 0").await.expect(2, &["max_concurrent"]);
+    site.program
+        .run("relay outbox --to-url memory: --max-concurrent 0")
+        .await
+        .expect(2, &["`--max-concurrent`"]);
 }

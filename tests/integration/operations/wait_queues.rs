@@ -67,7 +67,7 @@ async fn retries_run_now_with_their_attempts_and_are_emptied() {
     source.close().await.unwrap();
 
     site.broker.create_queue("other").await.unwrap();
-    site.program.run("move orders other").await.expect(4, &["30 left in the queue"]);
+    site.program.run("move orders other").await.expect(4, &["30 left in the source queue"]);
     site.program.feed("empty orders", "y\n").await.expect(0, &["delete 30 messages?"]);
     assert_eq!(site.program.json("empty orders --dry-run").await["found"], 0);
 }

@@ -37,7 +37,7 @@ async fn the_program_declares_the_topology_in_the_manual() {
     let topology = page.split_once("```toml").unwrap().1.split_once("```").unwrap().0;
     let file = node.folder().join("topology.toml");
     for (text, is_success, expected) in [
-        (topology.to_owned(), true, r#"queue "billing" exists"#),
+        (topology.to_owned(), true, r#"queue "billing" is ready"#),
         (topology.replace("quorum", "classic"), false, "on the broker"),
         (topology.replace("routing_key", "key"), false, "unknown field `key`"),
         ("[[queues]]\nname = 'mine'\nexclusive = true".to_owned(), false, "is exclusive"),

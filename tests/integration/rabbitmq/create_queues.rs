@@ -126,7 +126,10 @@ async fn the_program_creates_a_pipeline_in_a_new_virtual_host() {
     for _ in 0..2 {
         let output = create(node, &url, &["orders", "parcels"], deployment).await;
         assert_eq!(String::from_utf8(output.stderr).unwrap(), "");
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), "queue orders exists\nqueue parcels exists\n");
+        assert_eq!(
+            String::from_utf8(output.stdout).unwrap(),
+            "queue orders is ready\nqueue parcels is ready\n"
+        );
         assert!(output.status.success());
     }
     assert_eq!(policy(node, vhost, "parcels.dlq").await["message-ttl"], 86_400_000);

@@ -76,7 +76,7 @@ pub(crate) enum Dlq {
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
-    /// Queue whose dead letters to use, such as `orders`
+    /// Queue that the dead letters came from, such as `orders`
     pub(crate) queue: String,
 
     /// Select dead letters by cause, such as `terminal` or `panic`. Also matches the last attempt's cause. Can be

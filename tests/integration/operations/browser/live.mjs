@@ -51,7 +51,7 @@ await run(async (page, arrive) => {
     await confirm('Empty the queue…', 'Delete 2 messages', '2 messages deleted');
     await click('link', 'Back to the queue');
     await page.getByText('Manage').click();
-    await confirm('Delete the queue…', 'Delete the queue with 0 messages', 'The queue is deleted');
+    await confirm('Delete the queue…', 'Delete the queue with 0 messages', 'The queue was deleted');
     await click('link', 'All queues');
     await page.getByRole('link', { name: 'abandoned', exact: true }).waitFor({ state: 'detached' });
     await page.getByRole('link', { name: queue }).waitFor();
