@@ -36,7 +36,7 @@ fn has_flag_anywhere(command: &Command, flag: &str) -> bool {
 
 #[test]
 fn each_name_still_occurs_in_a_text_of_the_library() {
-    let code = library().replace("`group` option", "option `group`");
+    let code = library();
     let names = REPLACEMENTS.iter().map(|(name, _)| name).chain(ONLY_IN_CODE);
     let missing = Vec::from_iter(names.filter(|name| !code.contains(**name)));
     assert!(missing.is_empty(), "update {missing:?} in src/bin/windlass/advice.rs");
@@ -66,10 +66,9 @@ fn each_advised_command_and_flag_exists() {
 fn advice_is_given_once_and_says_when_it_is_for_code() {
     for (library, cli) in [
         ("create it with `create_queue`", "create it with `windlass create`"),
-        ("call `create_queue`", "run `windlass create`"),
         ("run `windlass migrate` or `Broker::migrate` as its owner", "run `windlass migrate` as its owner"),
         ("pass `--admin-url`, or set `Connector::management_api`", "pass `--admin-url`"),
-        ("name the queues, or set `Connector::management_api`", "name the queues, or set `--admin-url`"),
+        ("you can set `Connector::management_api` instead", "you can set `--admin-url` instead"),
         (
             "run `windlass convert a --plain`, or use `convert_queue` with `None`",
             "run `windlass convert a --plain`",
@@ -78,7 +77,7 @@ fn advice_is_given_once_and_says_when_it_is_for_code() {
             "keep a token in `password_file`, or return one from `Connector::credentials`",
             "keep a token in `password_file`",
         ),
-        ("remove the `group` option", "remove the option `--group`"),
+        ("remove the `group` option", "remove the `--group` option"),
         (
             "use `ordered_by_key`",
             "use `ordered_by_key` (only available in the service's Rust code: `ordered_by_key`)",

@@ -2,29 +2,35 @@
 
 /// Each name or phrase of the library, with what the CLI says instead. A phrase stands before the names in it.
 pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
+    // These phrases are alternatives to a command or a flag that the text has just advised.
+    (", or use `convert_queue` with `None`", ""),
+    (", or use `convert_queue`", ""),
+    (" or `convert_queue`", ""),
+    (" or `Broker::migrate`", ""),
+    (" or `postgres::SCHEMA`", ""),
+    (", or set `Connector::management_api`", ""),
+    ("`Connector::credentials` or ", ""),
+    (", or return one from `Connector::credentials`", ""),
+    ("`create_keyed_queue` or `windlass create`", "`windlass create`"),
+    // The others need a translation.
     ("call `create_keyed_queue` on this `Broker`", "create the keyed queue in the service's code"),
     ("`create_queue`", "`windlass create`"),
     ("`create_keyed_queue`", "`windlass create --max-per-key`"),
-    ("`convert_queue` with `None`", "`windlass convert QUEUE --plain`"),
-    ("`convert_queue`", "`windlass convert`"),
     ("`bind` or `declare`", "`windlass create --topology`"),
     ("`declare`", "use `windlass create --topology` to declare"),
-    ("`Broker::migrate`", "`windlass migrate`"),
-    ("`postgres::SCHEMA`", "`windlass migrate`"),
     ("`Connector::management_api`", "`--admin-url`"),
-    ("`Connector::credentials` or `password_file`", "`password_file`"),
-    ("`Connector::credentials`", "`password_file`"),
     ("`Settings`", "`windlass --help`"),
     ("`Admin::apply`", "applying the deployment from the service's code"),
     ("`Admin::ca`", "`--admin-ca-file`"),
     ("`Deployment::password`", "the environment variable WINDLASS_ADMIN_SERVICE_PASSWORD"),
+    ("an `admin::Deployment`", "the `--deployment` file"),
     ("`Deployment`", "`--deployment` file"),
     ("`windlass::json_lines`", "`windlass publish --help`"),
     ("`max_line_bytes`", "`--max-line-bytes`"),
     ("`max_per_key`", "`--max-per-key`"),
     ("`max_concurrent`", "`--max-concurrent`"),
     ("`dead_letter_queue`", "`--dead-letter-queue`"),
-    ("option `group`", "option `--group`"),
+    ("`group` option", "`--group` option"),
     ("`SourceOptions::body`", "`--body`"),
     ("`Body::Field`", "`field:NAME`"),
     ("`Body::AllFields`", "`all-fields`"),
@@ -58,27 +64,13 @@ pub(crate) const ONLY_IN_CODE: &[&str] = &[
 
 /// Returns an error or a warning that advises commands and flags. Never pass it a message body or other user data.
 pub(crate) fn for_cli(text: &str) -> String {
-    // The library has two spellings for these.
-    let mut text = text
-        .replace("`group` option", "option `group`")
-        .replace("an `admin::Deployment`", "the `Deployment`");
+    let mut text = text.to_owned();
     for (name, replacement) in REPLACEMENTS {
-        remove_alternative(&mut text, name, replacement);
         text = text.replace(name, replacement);
     }
     let in_code = Vec::from_iter(ONLY_IN_CODE.iter().copied().filter(|name| text.contains(name)));
     if !in_code.is_empty() {
         text += &format!(" (only available in the service's Rust code: {})", in_code.join(", "));
     }
-    text.replace("call `windlass ", "run `windlass ")
-}
-
-/// Removes a clause such as ", or use `convert_queue`" if the text has just advised the same in the terms of the CLI.
-fn remove_alternative(text: &mut String, name: &str, replacement: &str) {
-    let Some((before, after)) = text.split_once(name) else { return };
-    let Some((advice, verb)) = before.rsplit_once(" or ") else { return };
-    let first_word = replacement.split(' ').next().unwrap_or_default().trim_end_matches('`');
-    if first_word.starts_with('`') && advice.contains(first_word) && !verb.contains([';', ',', '`']) {
-        *text = format!("{}{after}", advice.trim_end_matches(','));
-    }
+    text
 }

@@ -25,7 +25,7 @@ pub(super) fn view(
     if store.queue(view.queue)?.is_own && facts.groups == Groups::Existing && group != DEFAULT_GROUP {
         let text = format!(
             "queue {:?} was created by `create_queue`, so on NATS it does not support the consumer group \
-             {group:?}; remove the option `group`",
+             {group:?}; remove the `group` option",
             view.queue
         );
         return Err(Error::new(ErrorKind::NotFound, operation).with_message(text));

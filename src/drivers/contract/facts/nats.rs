@@ -59,8 +59,8 @@ pub(crate) fn check_group(operation: &'static str, group: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{group:?} is not a valid NATS consumer name; remove spaces and special characters from the option \
-         `group`"
+        "{group:?} is not a valid NATS consumer name; remove spaces and special characters from the `group` \
+         option"
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
