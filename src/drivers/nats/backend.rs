@@ -130,7 +130,8 @@ impl BuiltinBackend for Nats {
 
     async fn redrive_caveats(&self, View { queue, options }: View<'_>) -> Result<Option<Vec<&'static str>>> {
         let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
-        Ok(is_private.then(super::message::private_redrive_caveats))
+        // A redrive to a stream without other readers keeps its stream and its subject.
+        Ok(is_private.then(|| vec![super::message::MOVED_HEADERS]))
     }
 
     async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {

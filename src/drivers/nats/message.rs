@@ -59,21 +59,15 @@ pub(super) fn group(message: &Message) -> Option<&str> {
     message.metadata::<Received>()?.group.as_deref()
 }
 
+/// The caveat of every copy.
+pub(super) const MOVED_HEADERS: &str = "in each copy, `Nats-Msg-Id` and other `Nats-` headers move into the \
+    `windlass-properties` header; otherwise, the server would act on them again and drop the copy as a duplicate";
+
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const COMMANDS: &str = "in each copy, `Nats-Msg-Id` and other `Nats-` headers move into the \
-                            `windlass-properties` header; otherwise, the server would act on them again and \
-                            drop the copy as a duplicate";
     const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; if the \
                            stream has other readers or its own subjects, redriven messages go to a separate \
                            stream that only windlass reads";
-    if command == Copying::Export { Vec::new() } else { vec![COMMANDS, SUBJECT] }
-}
-
-/// A redrive to a stream without other readers keeps its stream and its subject, so the last caveat does not apply.
-pub(super) fn private_redrive_caveats() -> Vec<&'static str> {
-    let mut caveats = caveats(Copying::Redrive, "");
-    caveats.pop();
-    caveats
+    if command == Copying::Export { Vec::new() } else { vec![MOVED_HEADERS, SUBJECT] }
 }
 
 /// Returns the consumer of a dead letter, and the lines of its producer if headers cannot express them.
