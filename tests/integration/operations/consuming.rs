@@ -101,7 +101,7 @@ async fn a_dropped_message_waits_longer_each_time(site: Site) {
     assert!(arrivals[3] - arrivals[2] >= Duration::from_millis(1_900), "{arrivals:?}");
     let text = logs.text();
     let warnings = Vec::from_iter(text.lines().filter(|line| line.starts_with("WARN")));
-    assert!(matches!(warnings[..], [only] if only.contains("waits longer each time")), "{text}");
+    assert!(matches!(warnings[..], [only] if only.contains("postponed for longer each time")), "{text}");
     source.close().await.unwrap();
     assert_eq!(dead_letters(&broker, "dropped").await, 0);
 }

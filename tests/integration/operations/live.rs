@@ -68,9 +68,15 @@ async fn waiting_messages_are_listed_and_repaired_or_the_command_is_refused(site
     site.status_until("live", "three are ready", |status| status["ready"] == 3).await;
 
     if ["rabbitmq", "aws_sqs"].contains(&system) {
-        program.run("messages list live").await.expect(1, &["only by delivering it"]);
-        program.run("messages run-now live --id retry --yes").await.expect(1, &["cannot change a single"]);
-        program.run("messages delete live --id 1 --yes").await.expect(1, &["cannot change a single"]);
+        program.run("messages list live").await.expect(1, &["without delivering it"]);
+        program
+            .run("messages run-now live --id retry --yes")
+            .await
+            .expect(1, &["cannot change or delete individual"]);
+        program
+            .run("messages delete live --id 1 --yes")
+            .await
+            .expect(1, &["cannot change or delete individual"]);
     } else {
         let mut ready = program.json("messages list live --ready").await;
         ready.as_array_mut().unwrap().sort_by_key(|row| row["id"].to_string());
@@ -344,7 +350,7 @@ async fn a_stream_with_other_readers_is_listed_and_not_changed() {
     }
     for program in [&redis.program, &crate::program::Program::new(&nats.url())] {
         for command in ["empty events", "messages delete events --ready"] {
-            program.run(&format!("{command} --group audit --yes")).await.expect(1, &["another program"]);
+            program.run(&format!("{command} --group audit --yes")).await.expect(1, &["another application"]);
         }
         assert_eq!(program.json("messages list events --group audit").await.as_array().unwrap().len(), 2);
     }
@@ -392,11 +398,11 @@ async fn of_two_edits_in_place_only_one_wins_and_a_failed_one_keeps_the_dead_let
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mistyped_group_gets_a_remark() {
     for (site, text) in
-        [(Site::redis().await, "consumers: windlass"), (Site::kafka().await, "choose their group")]
+        [(Site::redis().await, "consumers use: windlass"), (Site::kafka().await, "specify their group")]
     {
         site.fill("remarks", numbered(1)).await;
         let status = site.program.run("status remarks --group biling").await;
-        status.expect(0, &["remarks: this group has not read the queue yet", text]);
+        status.expect(0, &["remarks: this consumer group has never read the queue", text]);
     }
 }
 

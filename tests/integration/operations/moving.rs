@@ -38,7 +38,7 @@ async fn a_move_from_redis_to_rabbitmq_that_is_killed_three_times_loses_nothing(
     }
     let last = finish(child).await;
     last.expect(0, &["moved from orders to orders.dlq on another broker (rabbitmq)"]);
-    assert!(!last.notes.contains("unknown variable"), "{last:?}");
+    assert!(!last.notes.contains("unknown environment variable"), "{last:?}");
     from.expect_counts("orders", 0, 0).await;
     let (copies, different) = count(&to).await;
     assert_eq!(different, total);

@@ -97,7 +97,7 @@ async fn a_broker_that_cannot_list_says_why_and_offers_only_its_own_repairs() {
     let page = web.get("messages?name=orders").await;
     assert!(page.contains("uses up one of its attempts") && !page.contains("plan-delete?"), "{page}");
     let job = web.plan("plan-empty?name=orders").await;
-    assert!(web.get(&job).await.contains("messages in flight are deleted, too"));
+    assert!(web.get(&job).await.contains("messages in flight will also be deleted"));
     assert!(web.confirm(&job).await.contains("1 message deleted"));
     assert_eq!(broker.stats("orders").await.unwrap().ready, 0);
 }

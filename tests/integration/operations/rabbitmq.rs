@@ -29,7 +29,7 @@ async fn without_the_management_api_the_error_says_what_to_pass() {
     site.broker.create_queue("orders").await.unwrap();
     let program = site.program.with("WINDLASS_ADMIN_PASSWORD", "s3cr3t");
     let warned = program.run("status orders").await;
-    warned.expect(0, &["orders", "in flight are unknown"]);
+    warned.expect(0, &["orders", "in-flight messages are unknown"]);
     assert!(!warned.notes.contains('\x1b'), "a pipe has colour codes: {warned:?}");
     let refused = program.run("status").await;
     refused.expect(1, &["login refused"]);
@@ -155,14 +155,14 @@ async fn a_scan_warns_if_its_messages_have_not_returned() {
     site.fill("orders.dlq", numbered(3)).await;
     let letters = DeadLetters::new(&windlass::open(&url).await.unwrap(), "orders");
     assert_eq!(letters.list().await.unwrap().len(), 3);
-    assert_eq!(logs.count("can miss them"), 0, "{}", logs.text());
+    assert_eq!(logs.count("could miss them"), 0, "{}", logs.text());
 
     let stall = |_| {
         proxy.stall(Direction::ToBroker, true);
         ControlFlow::Continue(())
     };
     assert_eq!(letters.scan(stall).await.unwrap().done, 3);
-    assert_eq!(logs.count("can miss them"), 1, "{}", logs.text());
+    assert_eq!(logs.count("could miss them"), 1, "{}", logs.text());
     proxy.stall(Direction::ToBroker, false);
     until("the messages return", async || letters.count().await.unwrap() == 3).await;
 }

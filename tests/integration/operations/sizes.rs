@@ -78,33 +78,33 @@ mod a_message_above_a_known_limit_is_not_sent_and_fails_alone {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn rabbitmq() {
-        check(Site::rabbitmq().await, 512 * MIB, "send less").await;
+        check(Site::rabbitmq().await, 512 * MIB, "send a smaller message").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn amqp10() {
-        check(Site::amqp10().await, 2_000_000, "raise `max_message_size`").await;
+        check(Site::amqp10().await, 2_000_000, "raise the broker's `max_message_size`").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn postgres() {
-        check(Site::postgres().await, 1_024 * MIB, "send less").await;
+        check(Site::postgres().await, 1_024 * MIB, "send a smaller message").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nats() {
-        check(Site::nats().await, MIB, "raise `max_payload`").await;
+        check(Site::nats().await, MIB, "raise the server's `max_payload`").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn sqs() {
-        check(Site::sqs().await, MIB, "send less").await;
+        check(Site::sqs().await, MIB, "send a smaller message").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn redis() {
         let (_server, proxy, broker) = narrow_redis("redis").await;
-        assert_not_sent(&proxy, &broker, MIB + 1, MIB, "raise `proto-max-bulk-len`").await;
+        assert_not_sent(&proxy, &broker, MIB + 1, MIB, "raise the server's `proto-max-bulk-len`").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -112,13 +112,13 @@ mod a_message_above_a_known_limit_is_not_sent_and_fails_alone {
         let site = Site::redis().await;
         let plain = super::redis::plain(site.server.as_ref().unwrap()).await;
         super::redis::run::<()>(&plain, "CONFIG SET proto-max-bulk-len 2gb").await;
-        check(site, 1_024 * MIB, "send less").await;
+        check(site, 1_024 * MIB, "send a smaller message").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn bullmq() {
         let (_server, proxy, broker) = narrow_redis("bullmq").await;
-        assert_not_sent(&proxy, &broker, MIB + 1, MIB, "raise `proto-max-bulk-len`").await;
+        assert_not_sent(&proxy, &broker, MIB + 1, MIB, "raise the server's `proto-max-bulk-len`").await;
     }
 
     /// Clients of Kafka bypass a proxy. But the broker would accept this record, so only the client can refuse it.
@@ -162,7 +162,7 @@ async fn a_copy_above_the_limit_of_redis_is_not_sent_and_fails_alone() {
     let before = proxy.counts().to_broker;
     let [large, small] = deliveries.map(|delivery| source.nack(delivery.receipt, Nack::dead_letter("test")));
     small.await.unwrap();
-    assert_too_large(&broker, large.await, MIB, MIB, "raise `proto-max-bulk-len`");
+    assert_too_large(&broker, large.await, MIB, MIB, "raise the server's `proto-max-bulk-len`");
     assert!(proxy.counts().to_broker - before < 200_000);
     for queue in ["orders", "orders.dlq"] {
         let stats = broker.stats(queue).await.unwrap();
@@ -176,7 +176,13 @@ async fn sqs_gets_a_message_of_the_largest_size_and_only_the_dead_letter_that_fi
     let (proxy, broker) = watch(&site).await;
     let size = MIB - "windlass-id".len() - "String".len() - "m".len();
     let message = |size| Message::new("a".repeat(size)).with_id("m");
-    assert_too_large(&broker, broker.publish("orders", message(size + 1)).await, MIB + 1, MIB, "send less");
+    assert_too_large(
+        &broker,
+        broker.publish("orders", message(size + 1)).await,
+        MIB + 1,
+        MIB,
+        "send a smaller message",
+    );
     broker.publish("orders", message(size)).await.unwrap();
     let source = broker.source("orders").await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
