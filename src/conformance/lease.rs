@@ -28,7 +28,7 @@ impl Lease {
     /// Reports a skip if the end of the lease could explain what the case has seen.
     pub(super) fn report_if_over(self, source: &Source) {
         if self.left(source).is_zero() {
-            skip_part("the lease expired during the case; choose a longer one");
+            skip_part("the lease expired during the case; configure a longer lease in the harness");
         }
     }
 

@@ -53,7 +53,9 @@ pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source
             return other;
         }
     }
-    skip_part("the partition was always reassigned to its first owner");
+    skip_part(
+        "could not test a takeover, because the broker kept assigning the partition to the same source",
+    );
     close(&other).await;
     Arc::clone(owner)
 }

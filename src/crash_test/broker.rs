@@ -125,7 +125,7 @@ async fn pass_publish(stop: Stop, kind: ErrorKind) -> Result<()> {
     if pass(|| stop).await {
         Ok(())
     } else {
-        Err(Error::new(kind, "publish").with_message("the crash test has cut the connection"))
+        Err(Error::new(kind, "publish").with_message("the crash test simulated a lost connection"))
     }
 }
 

@@ -65,9 +65,9 @@ async fn run_and_assert(subject: &Subject<'_>, world: &Arc<World>, is_quiet: boo
     Ok(())
 }
 
-const NO_POINTS: &str = "The service never waits while it handles a message, so the test cannot crash it halfway. Await \
-    `windlass::crash_test::point(\"label\")` before and after each effect of your fakes. If a loop over a stream uses real I/O, \
-    run the loop in the start function, and not in a task.";
+const NO_POINTS: &str = "The service never waits while it handles a message, so the test cannot crash it \
+    halfway. Await `windlass::crash_test::point(\"label\")` before and after each side effect in your \
+    fakes. If a loop over a stream uses real I/O, run the loop in the start function, and not in a task.";
 
 /// Awaits a function of the test within the time limit.
 async fn call<T>(options: &Options, name: &str, future: impl Future<Output = T>) -> Result<T, String> {

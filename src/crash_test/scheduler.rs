@@ -265,7 +265,10 @@ impl Scheduler {
         for (queue, count) in unfinished {
             let _ = write!(text, "\nUnhandled messages in {queue:?}: {count}.");
             if state.calls.is_empty() {
-                text.push_str(" Start a consumer for this queue, return its handle, and limit its retries.");
+                text.push_str(
+                    " Check that the start function starts a consumer for this queue and returns \
+                     its handle, and that the consumer does not retry forever.",
+                );
             }
         }
         text + "\nIf the service only needs more time, raise `CrashTest::timeout`."

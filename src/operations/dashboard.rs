@@ -193,9 +193,9 @@ impl Dashboard {
 
     fn check_token(&self) -> Result<()> {
         match &self.access {
-            Access::Token(token) if token.len() < MIN_TOKEN => {
-                Err(invalid(format!("the token is too short; use at least {MIN_TOKEN} random characters")))
-            }
+            Access::Token(token) if token.len() < MIN_TOKEN => Err(invalid(format!(
+                "the dashboard token is too short; use at least {MIN_TOKEN} random characters"
+            ))),
             _ => Ok(()),
         }
     }

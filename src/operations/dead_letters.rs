@@ -329,8 +329,9 @@ impl DeadLetters {
     async fn caveats(&self, action: Action) -> Vec<String> {
         const OUT_OF_ORDER: &str = "this queue is ordered by key, but a redriven message joins the end of the queue, so \
             it will run after newer messages with the same key";
-        const UNKNOWN_ROUTE: &str = "dead letters that do not record their original route are redriven with their \
-            dead-letter routing key; if the consumers ignore unknown routing keys, check that they accept it";
+        const UNKNOWN_ROUTE: &str = "dead letters that do not record their original route will be redriven \
+            with their dead-letter routing key, so a consumer that routes by routing key may ignore them; \
+            check that the consumers accept that key";
         if action != Action::Redrive {
             return Vec::new();
         }

@@ -239,8 +239,9 @@ impl WaitingMessages {
         let survey = self.broker.survey(&self.queue, &self.options).await?;
         Ok(survey.stats.in_flight.filter(|count| survey.hides_retries && *count > 0).map(|count| {
             format!(
-                "{count} unacked messages are not included, because the broker cannot yet tell whether they are in flight \
-                 or waiting for a retry; list the messages in flight, or pause the consumers for one lease period"
+                "{count} unacked messages are not included, because the broker cannot tell waiting retries \
+                 from messages in flight; to include the retries, pause the consumers for one lease period \
+                 and try again"
             )
         }))
     }

@@ -211,8 +211,8 @@ impl Transfer {
 
     async fn warn_about_order(&self) {
         let caveat = if self.to.keeps_order(&self.destination).await {
-            "the destination is ordered by key, and moved messages join the end, so they will run after its existing \
-             messages"
+            "the destination is ordered by key, and moved messages are added at the end, so they will run \
+             after the messages with the same key that are already there"
         } else if self.from.keeps_order(&self.queue).await {
             "the destination is not ordered by key, so the moved messages may run out of order"
         } else {
@@ -289,13 +289,15 @@ impl Transfer {
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "waiting for keys that are blocked by a delayed, refused or in-flight message; stop the queue's \
-                     consumers, and release delayed messages with `windlass messages run-now`"
+                    "the move is waiting for messages that are blocked behind a delayed, refused or \
+                     in-flight message with the same key; stop the source queue's consumers, and release \
+                     delayed messages with `windlass messages run-now`"
                 );
             } else if round == 2 {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "waiting for messages that another consumer is holding; stop the queue's consumers"
+                    "the move is waiting for messages that another consumer is holding; stop the source \
+                     queue's consumers so that the move can finish"
                 );
             }
         }

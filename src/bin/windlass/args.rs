@@ -120,8 +120,9 @@ struct Source {
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
-    /// Where to find the message body: `field:NAME` or `all-fields` on Redis, `sns` or `event-bridge` on SQS
-    #[arg(long, global = true, value_name = "PLACE", value_parser = parse_body)]
+    /// How producers store the message body. On Redis: in one field (`field:NAME`) or as `all-fields`. On SQS: in an
+    /// `sns` or `event-bridge` envelope
+    #[arg(long, global = true, value_name = "FORMAT", value_parser = parse_body)]
     body: Option<Body>,
 }
 
@@ -280,8 +281,8 @@ pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) watched: Watched,
 
-    /// Keep refreshing until stopped, which also detects hanging or failing handlers. With `--json`, print one line
-    /// per refresh
+    /// Refresh until stopped. Watch for at least a minute to detect hanging or failing handlers. With `--json`, print
+    /// one line per refresh
     #[arg(long, short)]
     pub(crate) watch: bool,
 
@@ -444,8 +445,8 @@ impl Cli {
 fn settings(url: Option<&str>, option: &str, prefix: &str) -> Result<Option<Settings>> {
     match url {
         Some(url) if has_password(url) => Err(invalid(format!(
-            "`{option}` contains a password, which other users of this machine can read; set the environment variable \
-             {prefix}_URL instead"
+            "`{option}` contains a password, which other users can see in the process list; set the \
+             environment variable {prefix}_URL instead"
         ))),
         Some(url) => Ok(Some(Settings::new(url))),
         None => Ok(Some(Settings::default().with_env(prefix)?).filter(|settings| !settings.url.is_empty())),

@@ -43,9 +43,10 @@ impl Decoded {
         let id = id?;
         let Some(decoding) = decoding else { return Some(Self { id, result: None }) };
         let result = match decoding.await {
-            Ok(json) if json.len() > MIN_BYTES.max(*room) => {
-                Err(format!("the output exceeds {MAX_BYTES} bytes; select fewer messages"))
-            }
+            Ok(json) if json.len() > MIN_BYTES.max(*room) => Err(format!(
+                "the decoded output exceeds the limit of {MAX_BYTES} bytes; select fewer messages with \
+                 `--limit` or `--id`"
+            )),
             Ok(json) => {
                 *room = room.saturating_sub(json.len());
                 Ok(json)

@@ -58,7 +58,10 @@ pub(crate) async fn run(
     if let Some(Draft { path, .. }) = draft {
         let is_sent = !consent.dry_run && output.as_ref().is_ok_and(|output| output.exit == Exit::Done);
         if !is_sent || fs::remove_file(&path).is_err() {
-            note(&format!("your edit is saved in {}; pass it to `--file` to use it again", path.display()));
+            note(&format!(
+                "your edit is saved in {}; to reuse it, pass that path to `--file`",
+                path.display()
+            ));
         }
     }
     output
@@ -90,8 +93,11 @@ async fn redrive(
         return Ok(Output::unconfirmed("redriven"));
     }
     let done = plan.run().await?.done;
-    let result =
-        if done == 0 { "not redriven; another consumer has taken it" } else { "edited and redriven" };
+    let result = if done == 0 {
+        "was not redriven, because another consumer or command took it first"
+    } else {
+        "edited and redriven"
+    };
     Ok(Output::new(format!("{} {result}", printable(&id)), json(done)).exit_if(done == 0, Exit::Incomplete))
 }
 
@@ -111,7 +117,7 @@ fn read(file: &Path) -> Result<Vec<u8>> {
     match str::from_utf8(&body) {
         Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
         Err(_) if serde_json::from_slice::<IgnoredAny>(&body).is_ok() => {
-            Err(invalid("the file is JSON, but not UTF-8; save it as UTF-8")
+            Err(invalid("the JSON file is not encoded as UTF-8; save it as UTF-8")
                 .with_context("file", file.display().to_string()))
         }
         Err(_) => Ok(body),

@@ -147,7 +147,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
             Ok(Output { exit: Exit::Incomplete, ..Output::default() })
         }
         Err(error) => Err(Error::new(ErrorKind::Other, "export")
-            .with_message("the output is incomplete")
+            .with_message("failed to write the output, so the export is incomplete")
             .with_source(error)),
     }
 }
@@ -155,7 +155,10 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
 fn unread(summary: &Summary) -> Option<String> {
     let count = amount(summary.unseen());
     summary.ended_early.then(|| {
-        format!("{count} dead letters were not read, because the command was stopped or another consumer is holding them")
+        format!(
+            "{count} dead letters were not read, because the command was stopped or another consumer is \
+             holding them; run the command again later"
+        )
     })
 }
 
@@ -178,21 +181,27 @@ fn preview(plan: &Plan, done: &str) -> Output {
         (true.into(), breakdown.groups.iter().map(views::group_to_json).collect());
     let output = Output::new(groups + &describe(summary, &format!("would be {done}")), json)
         .with_accuracy(summary.total());
-    with_unread(output.with_notes(left_behind(summary)), summary)
+    with_unread(output.with_notes(left_behind(summary, done)), summary)
 }
 
 fn report(summary: &Summary, done: &str) -> Output {
     Output::new(describe(summary, done), to_json(summary, done))
         .with_accuracy(summary.total())
-        .with_notes(left_behind(summary))
+        .with_notes(left_behind(summary, done))
         .exit_if(summary.ended_early, Exit::Incomplete)
 }
 
-fn left_behind(Summary { left_behind: count, .. }: &Summary) -> Option<String> {
-    let fix = "if they record no origin, select them with `--id` or redrive them with `--include-unknown-origin`; \
-               otherwise, export and publish them";
-    (*count > 0)
-        .then(|| format!("skipped {count} dead letters that do not record this queue as their origin; {fix}"))
+fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Option<String> {
+    (*count > 0).then(|| match done {
+        "deleted" => format!(
+            "skipped {count} dead letters whose original queue is unknown, because other queues may share \
+             this dead-letter queue; to delete them, select them with `--id`"
+        ),
+        _ => format!(
+            "skipped {count} dead letters that are not known to come from this queue; redrive again with \
+             `--id` or `--include-unknown-origin`, then use `dlq export` and `publish` for any that remain"
+        ),
+    })
 }
 
 fn to_json(summary: &Summary, done: &str) -> Value {

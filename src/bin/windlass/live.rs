@@ -139,7 +139,8 @@ async fn carry_out(
     );
     if changed < count {
         text += &format!(
-            "\n{} not processed; the command was stopped, a consumer took them first, or they cannot be changed",
+            "\n{} not processed (taken by a consumer, not changeable, or the command was stopped); check \
+             what remains with `windlass status`",
             count - changed
         );
     }
@@ -171,7 +172,7 @@ async fn show(
         Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect(), viewer.as_ref()).await;
     let text = match caveats.first() {
         _ if !all.is_empty() || more.is_some() => view(&all, &shown),
-        Some(_) => "retries may be waiting; `--in-flight` lists them".into(),
+        Some(_) => "no messages to list, but retries may be waiting; pass `--in-flight` to see them".into(),
         None if selection.in_flight => "no messages in flight".into(),
         None => "no waiting messages".into(),
     };

@@ -59,7 +59,7 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     if serde_json::from_str::<IgnoredAny>(body).is_ok() {
         message = message.with_content_type("application/json");
     } else if body.is_empty() {
-        note("the body is empty");
+        note("the body is empty, so the message is published without content");
     } else if body.starts_with(['{', '[']) {
         note("the body looks like JSON but is not valid JSON, so it is published as plain text");
     }
@@ -67,7 +67,8 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {
         let source = if body == "-" { "standard input" } else { "a file" };
         note_verbatim(&format!(
-            "the body is the literal text `{body}`; to read {source}, pass `--file {body}`"
+            "the body is the literal text `{body}`; to read messages from {source} instead, pass \
+             `--file {body}`"
         ));
     }
     match command.delay {
@@ -218,7 +219,8 @@ fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
     let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
     let delayed = (counts.delayed != Some(0)).then(|| {
         format!(
-            "{} with a delay would not be moved; in a keyed queue, neither would later messages with the same keys",
+            "{} with a delay would not be moved; in a keyed queue, later messages with the same keys would \
+             also stay behind",
             terminal::messages(counts.delayed())
         )
     });

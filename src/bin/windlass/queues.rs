@@ -35,10 +35,10 @@ pub(crate) async fn create(
 
 fn advice_for_keys(broker: &Broker) -> Option<&'static str> {
     match broker.system() {
-        "kafka" => Some("on Kafka, ordering also depends on the consumers; each must use `ordered_by_key`"),
+        "kafka" => Some("on Kafka, messages stay in order only if every consumer uses `ordered_by_key`"),
         "rabbitmq" => Some(
-            "on RabbitMQ, ordering also depends on the consumers; each must create this keyed queue when it starts, \
-             and use `ordered_by_key`",
+            "on RabbitMQ, messages stay in order only if every consumer creates this keyed queue at startup \
+             and uses `ordered_by_key`",
         ),
         _ => None,
     }

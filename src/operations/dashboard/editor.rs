@@ -103,7 +103,8 @@ impl Fields {
         match self.set_header.split_once('=') {
             Some((name, value)) if !name.is_empty() => Ok(edit.with_header(name, value)),
             _ if self.set_header.is_empty() => Ok(edit),
-            _ => Err(Error::new(ErrorKind::Invalid, "edit").with_message("enter the header as name=value")),
+            _ => Err(Error::new(ErrorKind::Invalid, "edit")
+                .with_message("invalid header; enter the header as name=value")),
         }
     }
 }

@@ -260,7 +260,11 @@ impl Jobs {
                     tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a dashboard action finished")
                 }
                 Err(error) => {
-                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Escaped(Chain(error)), "a dashboard action failed")
+                    tracing::warn!(
+                        target: "windlass::dashboard", queue, ?action, error = %Escaped(Chain(error)),
+                        "a dashboard action failed, and may be only partly done; fix the cause, then repeat \
+                         the action in the dashboard"
+                    )
                 }
             }
             *shared.stage() = Stage::Ended(result);

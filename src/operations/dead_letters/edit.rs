@@ -77,7 +77,7 @@ impl Edit {
 
 /// The check of the syntax skips the content of strings, which a consumer would refuse.
 fn encoding_fault(body: &[u8]) -> Option<String> {
-    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "it is not UTF-8".to_owned())
+    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "the new body is not UTF-8".to_owned())
 }
 
 #[cfg(feature = "json")]

@@ -65,7 +65,8 @@ impl DeadLetters {
         if let Err(error) = hold(Hold::Release).await {
             tracing::warn!(
                 target: "windlass::dead_letters", error = %Escaped(Chain(&error)),
-                "failed to release a dead letter after its redrive failed; it will be available again in a minute"
+                "failed to unlock a dead letter after its redrive failed; the dead letter is not lost, and \
+                 you can redrive it again in a minute"
             );
         }
         Err(error)

@@ -70,8 +70,11 @@ impl Content {
         let survey = &self.survey;
         let [ready, delayed, in_flight] =
             [survey.ready(), survey.delayed(), survey.in_flight()].map(in_words);
-        (!self.all().is_exact())
-            .then(|| format!("ready: {ready}, delayed: {delayed}, in flight: {in_flight}"))
+        (!self.all().is_exact()).then(|| {
+            format!(
+                "the message count is not exact (ready: {ready}, delayed: {delayed}, in flight: {in_flight})"
+            )
+        })
     }
 
     pub(super) fn in_flight_caveat(&self) -> Option<String> {
@@ -88,8 +91,9 @@ impl Content {
     }
 
     pub(super) fn wait_queue_caveat(&self) -> Option<String> {
-        const TEXT: &str = "delayed messages will remain in their wait queues, and will be delivered later if the queue \
-            exists; to delete them too, pass `--admin-url`, or set `Connector::management_api`";
+        const TEXT: &str = "delayed messages will not be deleted and may still be delivered, because only \
+            the management API can find their wait queues; to delete them too, pass `--admin-url`, or set \
+            `Connector::management_api`";
         self.lacks_wait_queues.then(|| TEXT.to_owned())
     }
 }

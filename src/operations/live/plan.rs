@@ -22,8 +22,8 @@ const BATCH: usize = 1_000;
 /// The number of keys that emptying a queue holds at once.
 const ROUND: usize = 10_000;
 
-const GAP: &str = "this queue is ordered by key; once these messages are deleted, later messages with the same keys will run \
-     without them";
+const GAP: &str = "this queue is ordered by key, so deleting these messages leaves a gap: later messages \
+    with the same keys will run without them";
 
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///
@@ -100,8 +100,8 @@ impl WaitingMessages {
             }
             self.refuse(operation, self.broker.live_facts().no_changes)?;
             let Found { keys, fixed, reason } = self.find_some(operation).await?;
-            let caveat =
-                reason.map(|reason| format!("{fixed} of the matches cannot be changed, because {reason}"));
+            let caveat = reason
+                .map(|reason| format!("{fixed} of the matching messages will be skipped, because {reason}"));
             let leaves_gap =
                 change == Change::Delete && !keys.is_empty() && self.broker.keeps_order(&self.queue).await;
             let unacked = if change == Change::Delete && !self.conditions.ids.is_empty() {
@@ -116,7 +116,8 @@ impl WaitingMessages {
 
     /// Plans to end the delays in wait queues, which can only be read from their heads.
     async fn plan_wait_queues(&self, operation: &'static str) -> Result<Option<Plan>> {
-        const UNLISTED: &str = "finding the wait queues requires the management API; pass `--admin-url`, or set `Connector::management_api`";
+        const UNLISTED: &str = "RabbitMQ keeps delayed messages in wait queues, which only the management \
+            API can find; pass `--admin-url`, or set `Connector::management_api`";
         let selects_all = self.conditions == Conditions::default() && !self.parts.is_empty();
         if self.broker.live_facts().retries != RetryPlace::WaitQueues || !selects_all {
             return Ok(None);
@@ -131,7 +132,8 @@ impl WaitingMessages {
         let keys = Vec::from_iter(keys.take(self.limit));
         let caveat = (content.delayed_in_place > 0).then(|| {
             format!(
-                "about {} messages will remain delayed, because RabbitMQ itself is delaying them",
+                "about {} messages will remain delayed until they are due, because windlass cannot shorten \
+                 a delay that RabbitMQ applies itself (`x-delayed-retry-type`)",
                 content.delayed_in_place
             )
         });
@@ -147,7 +149,9 @@ impl WaitingMessages {
                 }
                 Key::InFlight(_) => {
                     found.fixed += 1;
-                    found.reason.get_or_insert("the message is in flight; stop its consumer first");
+                    found.reason.get_or_insert(
+                        "a message that is in flight cannot be changed; stop its consumer first",
+                    );
                 }
                 key => found.keys.push(key),
             }
@@ -171,8 +175,8 @@ impl Plan {
         work: Work,
         caveats: impl IntoIterator<Item = String>,
     ) -> Self {
-        let of_letters =
-            origin_of(&messages.queue).map(|origin| format!("these are the dead letters of \"{origin}\""));
+        let of_letters = origin_of(&messages.queue)
+            .map(|origin| format!("these are the dead letters of \"{origin}\", not its waiting messages"));
         let deletes_some =
             count > 0 && matches!(work, Work::Change(Change::Delete, _) | Work::EmptyByKeys(_));
         let of_removal = messages.broker.live_facts().removal_caveat.filter(|_| deletes_some).map(Into::into);
@@ -259,7 +263,10 @@ impl Plan {
             }
             let caveats = [
                 content.breakdown(),
-                content.has_consumer().then(|| "the queue has a consumer".to_owned()),
+                content.has_consumer().then(|| {
+                    "a consumer is still using this queue; stop the consumer before you delete the queue"
+                        .to_owned()
+                }),
                 content.wait_queue_caveat(),
                 messages.broker.live_facts().deletion_caveat.map(Into::into),
             ];

@@ -106,7 +106,7 @@ impl Board {
                 for (queue, remark) in queues.iter().filter_map(remark).filter(|new| !known.contains(new)) {
                     tracing::warn!(
                         target: "windlass::overview", queue = %Escaped(queue), remark = %Escaped(remark),
-                        "the queue may need attention; `remark` has the reason"
+                        "the queue may need attention; the reason is in the `remark` field"
                     );
                 }
                 self.queues = queues;

@@ -79,8 +79,8 @@ pub(crate) struct Selection {
     /// Queue that the dead letters came from, such as `orders`
     pub(crate) queue: String,
 
-    /// Select dead letters by cause, such as `terminal` or `panic`. Also matches the last attempt's cause. Can be
-    /// repeated
+    /// Select dead letters by cause, such as `terminal` or `panic`. If a message ran out of retries, the cause of its
+    /// last failure matches too. Can be repeated
     #[arg(long = "cause", value_name = "CODE")]
     pub(crate) causes: Vec<String>,
 

@@ -49,7 +49,12 @@ impl Registry {
                 registry = registry.client_certificate(certificate, read("--registry-key-file", key)?);
             }
             (None, None) => {}
-            _ => return Err(invalid("pass both `--registry-certificate-file` and `--registry-key-file`")),
+            _ => {
+                return Err(invalid(
+                    "a client certificate requires both `--registry-certificate-file` and \
+                     `--registry-key-file`",
+                ));
+            }
         }
         let headers = variable("WINDLASS_REGISTRY_HEADERS").unwrap_or_default();
         for line in headers.lines().filter(|line| !line.trim().is_empty()) {
@@ -63,8 +68,8 @@ impl Registry {
     fn url(&self) -> Result<Option<String>> {
         if self.registry_url.as_deref().is_some_and(has_password) {
             return Err(invalid(
-                "`--registry-url` contains a password, which other users of this machine can read; set the \
-                 environment variable WINDLASS_REGISTRY_URL instead",
+                "`--registry-url` contains a password, which other users can see in the process list; set \
+                 the environment variable WINDLASS_REGISTRY_URL instead",
             ));
         }
         let url = self.registry_url.clone().or_else(|| variable("WINDLASS_REGISTRY_URL"));
