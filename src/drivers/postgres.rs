@@ -72,7 +72,11 @@ pub(crate) const DIALECT: Dialect =
 pub fn claim(context: &Context) -> Result<String> {
     let token = context.message().metadata::<Token>();
     token.map(Token::claim).ok_or_else(|| {
-        Error::new(ErrorKind::Unsupported, "claim").with_message("the message does not come from PostgreSQL")
+        Error::new(ErrorKind::Unsupported, "claim").with_message(
+            "the message does not come from \
+                                                                  PostgreSQL; use `postgres::claim` only in \
+                                                                  the handler of a PostgreSQL queue",
+        )
     })
 }
 

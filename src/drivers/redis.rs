@@ -45,8 +45,8 @@ use crate::precompiled::Precompiled;
 const LOG: &str = "windlass::redis";
 
 const FORMS: Forms = Forms {
-    plain: "write `redis://[user:password@]host[:port][/database]`",
-    sentinel: "write `redis+sentinel://[user:password@]host[:port],…/service[/database]`",
+    plain: "write a URL such as `redis://user:password@host:6379/0`",
+    sentinel: "write a URL such as `redis+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "rediss",
     page: "docs/brokers/redis.md",
 };

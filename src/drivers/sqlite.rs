@@ -62,6 +62,10 @@ pub const SCHEMA: &str = include_str!("sqlite/schema.sql");
 pub fn claim(context: &Context) -> Result<String> {
     let token = context.message().metadata::<Token>();
     token.map(Token::claim).ok_or_else(|| {
-        Error::new(ErrorKind::Unsupported, "claim").with_message("the message does not come from SQLite")
+        Error::new(ErrorKind::Unsupported, "claim").with_message(
+            "the message does not come from SQLite; \
+                                                                  use `sqlite::claim` only in the handler \
+                                                                  of a SQLite queue",
+        )
     })
 }

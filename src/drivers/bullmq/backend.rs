@@ -78,8 +78,8 @@ impl BullBackend {
         let queue = self.find("publish", name, &SourceOptions::default()).await?;
         if queue.part == Part::Failed {
             let text = format!(
-                "cannot publish to {name:?}, because it is a view of the failed jobs in {:?}; publish to \
-                 that queue instead",
+                "cannot publish to {name:?}, because it is only a view of failed jobs; publish to {:?} \
+                 instead",
                 queue.name
             );
             return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));

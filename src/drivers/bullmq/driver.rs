@@ -96,7 +96,8 @@ impl BullDriver {
         let id = job.id().to_owned();
         tracing::error!(
             target: LOG, id, error = %Escaped(Chain(error)),
-            "failed to add the job scheduler's next job, so this job is postponed for 10 s"
+            "failed to add the job scheduler's next job; the current job is postponed for 10 s, because \
+             running it now would end the schedule"
         );
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
@@ -111,9 +112,9 @@ impl BullDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue.name, strategy = %Escaped(strategy),
-                "windlass cannot run a custom backoff strategy, so these jobs use the retry policy's delays \
-                 (1 s to 30 s if it has none); use a `fixed` or `exponential` backoff to get the same delays \
-                 as in Node.js"
+                "windlass cannot run a custom backoff strategy, so jobs that have one are retried with the \
+                 consumer's own delays; to get the same delays as in Node.js, give the jobs a `fixed` or \
+                 `exponential` backoff"
             );
         }
     }

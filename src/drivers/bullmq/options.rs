@@ -7,8 +7,8 @@ use crate::network::tls::Trust;
 use crate::network::url::wrong_value;
 
 const FORMS: Forms = Forms {
-    plain: "write `bullmq://[user:password@]host[:port][/database]`",
-    sentinel: "write `bullmq+sentinel://[user:password@]host[:port],…/service[/database]`",
+    plain: "write a URL such as `bullmq://user:password@host:6379/0`",
+    sentinel: "write a URL such as `bullmq+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "bullmqs",
     page: "docs/brokers/bullmq.md",
 };

@@ -9,8 +9,8 @@ use super::scripts;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
-const ADVICE: &str = "replace it using `upsertJobScheduler` and a cron pattern, or leave this queue to \
-                      Node.js workers";
+const ADVICE: &str = "replace the scheduler using `upsertJobScheduler` and a cron pattern, or consume this \
+                      queue only with Node.js workers";
 
 pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a legacy format that BullMQ 6 has removed";
 

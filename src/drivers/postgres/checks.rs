@@ -108,7 +108,7 @@ impl Checks<'_> {
                 ("", _) if !is_chosen || !is_first => {
                     let text = format!(
                         "the dead-letter queue \"{dead_letters}\" does not exist, so dead letters will stay \
-                         in this queue; add the missing queue to `windlass.queues`"
+                         in their original queue; add the missing queue to the table `windlass.queues`"
                     );
                     findings.warn("dead-letter queue", text);
                     return Ok(choose_key(found, findings));

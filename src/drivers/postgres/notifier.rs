@@ -112,7 +112,8 @@ impl Shared {
             self.lock().has_ended = true;
             tracing::warn!(
                 target: "windlass::postgres", error = %Escaped(&error),
-                "the server refused `pg_notify`, so consumers must poll for new messages"
+                "the server refused `pg_notify`, so consumers in other processes will find new messages \
+                 only by polling, which adds a short delay"
             );
         } else {
             tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not notify consumers");

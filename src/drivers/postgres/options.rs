@@ -29,11 +29,21 @@ use crate::network::url::{Address, invalid};
 /// The parameters for features that tokio-postgres lacks, each with its harmless values and its fix.
 const UNSUPPORTED: [(&str, &[&str], &str); 7] = [
     ("gssencmode", &["disable", "allow", "prefer"], "encrypt with `sslmode=verify-full`"),
-    ("min_protocol_version", &["3.0"], "allow protocol version 3.0"),
+    ("min_protocol_version", &["3.0"], "make sure that the server accepts protocol version 3.0"),
     ("oauth_issuer", &[], "log in with a password or a client certificate"),
-    ("replication", &["0", "false", "no", "off"], "use an ordinary connection"),
+    (
+        "replication",
+        &["0", "false", "no", "off"],
+        "use an ordinary connection instead of a replication \
+                                                   connection",
+    ),
     ("scram_client_key", &[], "log in with a password"),
-    ("sslcertmode", &["disable", "allow"], "require the certificate in `pg_hba.conf`"),
+    (
+        "sslcertmode",
+        &["disable", "allow"],
+        "require the client certificate in the server's `pg_hba.conf` \
+                                            instead",
+    ),
     ("sslidentity", &[], "set `sslcert` and `sslkey` to files in PEM format"),
 ];
 

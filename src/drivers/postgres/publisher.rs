@@ -177,8 +177,9 @@ impl Outlet for Broadcaster {
 /// Returns an error if a commit that has succeeded may lack its standbys.
 pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> {
     if session.is_cancelled() {
-        let text = "another operation on this connection timed out and was cancelled, so the commit may not \
-                    have reached the synchronous standby";
+        let text = "the message is stored on the primary, but a timeout may have cancelled the wait for a \
+                    synchronous standby, so a failover could lose the message; publishing it again may \
+                    create a duplicate";
         return Err(Error::new(ErrorKind::Timeout, operation).with_message(text));
     }
     Ok(())

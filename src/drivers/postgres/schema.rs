@@ -110,7 +110,7 @@ impl Found {
             }
             Self::Replaced => Some(
                 "the `SCHEMA` script of an older windlass version has overwritten functions in the \
-                 `windlass` schema",
+                 `windlass` schema with outdated ones",
             ),
             Self::Missing | Self::Current(_) => None,
         }

@@ -118,7 +118,8 @@ impl Watcher {
                     let error = Chain(&error);
                     tracing::warn!(
                         target: "windlass::postgres", error = %Escaped(&error),
-                        "failed to run `LISTEN`, so sources will find new messages only by polling"
+                        "failed to run `LISTEN`, so sources will find new messages only by polling, which \
+                         adds a short delay"
                     );
                 }
             }

@@ -68,13 +68,16 @@ impl Checks {
         if joined.is_held_back {
             findings.warn(
                 "unused group",
-                "acked entries are not deleted until the consumer group `windlass` has also read them; if \
-                 that group is unused, remove it with `XGROUP DESTROY`",
+                "the stream keeps growing, because acked entries are not deleted until the consumer group \
+                 `windlass` has also read them; if that group is unused, remove it with `XGROUP DESTROY`",
             );
         }
         if joined.lacks_dead_letters {
-            findings
-                .warn("dead-letter queue", "the dead-letter queue is missing; create it with `create_queue`");
+            findings.warn(
+                "dead-letter queue",
+                "the dead-letter queue is missing, so dead-lettering will fail; \
+                                            create it with `create_queue`",
+            );
         }
         if joined.is_ahead {
             let text = "the consumer group's last delivered ID is in the future, so the group skips new \
@@ -101,7 +104,10 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
         Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
             findings.warn(
                 "permissions",
-                format!("retries, lease handling or a second consumer group may fail, because {text}"),
+                format!(
+                    "messages can be received and acked, but other operations, such as retries, may \
+                         fail, because {text}"
+                ),
             );
             Ok(false)
         }

@@ -18,15 +18,16 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
         tracing::warn!(
             target: LOG, queue = name, group, first,
             "the consumer group has skipped entries that windlass never acked, so they will not be \
-             delivered; if that is intended, delete them; otherwise, move the group back with `XGROUP SETID`"
+             delivered; to deliver them, move the group back with `XGROUP SETID`; to discard them, use \
+             `XDEL`"
         );
     }
     if let Some(consumer) = deleted {
         tracing::warn!(
             target: LOG, queue = name, group, consumer,
-            "a windlass consumer was deleted from the group, so entries that a crashed process left pending \
-             will not be redelivered; do not run `XGROUP DELCONSUMER` on this consumer, because all sources \
-             with the same lease share it"
+            "a windlass consumer was deleted from the group, so any messages that a crashed process left \
+             pending will not be redelivered; exclude windlass from cleanup jobs that run `XGROUP \
+             DELCONSUMER` (see `docs/brokers/redis.md`)"
         );
     }
     match problem.as_deref().map(Reply::new) {
@@ -35,7 +36,11 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
             tracing::debug!(target: LOG, queue = name, error = %Escaped(&reply), "cannot search for dropped entries");
         }
         Some(reply) => {
-            tracing::warn!(target: LOG, queue = name, error = %Escaped(&reply), "cannot search for dropped entries");
+            tracing::warn!(
+                target: LOG, queue = name, error = %Escaped(&reply),
+                "a periodic check for in-flight messages lost to `XGROUP DELCONSUMER` failed; other \
+                 messages are not affected, and windlass will repeat the check"
+            );
         }
         None => {}
     }
@@ -44,7 +49,7 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
 pub(super) fn report_restored(queue: &Queue, count: u64) {
     tracing::warn!(
         target: LOG, queue = queue.name, count,
-        "restored in-flight messages that had been removed from their consumer group; run \
-         `XGROUP DELCONSUMER` only on consumers that have no pending entries"
+        "restored in-flight messages that had been removed from their consumer group, so they are not lost; \
+         run `XGROUP DELCONSUMER` only on consumers that have no pending entries"
     );
 }

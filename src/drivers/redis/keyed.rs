@@ -16,8 +16,9 @@ use crate::error::{Error, ErrorKind, Result};
 
 const CONVERT: &str = "convert queue";
 
-const SHARED: &str = "the stream has consumer groups other than `windlass`, or was created by another \
-                      application; create a new keyed queue, and move the messages to it";
+const SHARED: &str = "a stream that has consumer groups other than `windlass`, or was created by another \
+                      application, cannot be converted; create a new keyed queue, and move the messages to \
+                      it";
 const BUSY: &str = "messages were still in flight after waiting for one lease, so the queue was not \
                     converted; stop the consumers, or try again with a longer `lease_ms` in the URL";
 

@@ -82,7 +82,7 @@ impl Limits {
             tracing::warn!(
                 target: LOG, omitted = (omitted > 0).then_some(omitted), limit = %Escaped(name), key = %Escaped(pause_key),
                 "the user lacks the permission to read the shared limit's pause key, so this process will \
-                 ignore pauses; see the permissions in `docs/brokers/redis.md`"
+                 keep running while the limit is paused; see the permissions in `docs/brokers/redis.md`"
             );
         }
     }

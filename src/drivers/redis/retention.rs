@@ -49,7 +49,7 @@ fn warn(queue: &Queue, obstacle: &str) {
     match obstacle.strip_prefix("group ") {
         Some(group) => tracing::warn!(
             target: LOG, queue = queue.name, group,
-            "dead letters that exceed the retention limits are not deleted until another consumer group has \
+            "dead letters that exceed the retention limits are kept, because another consumer group has not \
              acked them; if that group is unused, remove it with `XGROUP DESTROY`"
         ),
         None => tracing::warn!(

@@ -129,7 +129,10 @@ impl Drop for Link {
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
         } else if self.silence.is_cancelled() {
-            self.watch.lose(closed().with_message("the server stopped responding on another connection"));
+            self.watch.lose(closed().with_message(
+                "closed this connection, because the server stopped \
+                                                   responding on another connection",
+            ));
         } else {
             self.watch.end();
         }

@@ -69,16 +69,16 @@ impl Reply {
                  choose another queue name",
             )
         } else if self.has(&["CROSSSLOT"]) {
-            let text = "the queue's keys map to different hash slots; use braces in a queue name only \
-                        around a hash tag";
+            let text = "the queue's keys map to different Redis Cluster hash slots; remove the braces from \
+                        the queue name, or use them only around a non-empty hash tag";
             new(ErrorKind::Invalid).with_message(text)
         } else if self.says(&["DB index", "SELECT is not allowed"]) {
             new(ErrorKind::Invalid)
                 .with_message("the server does not have this database number; use database 0")
         } else if self.says(&["Pending Entries List limit"]) {
             let text = "the consumer group has reached the server's limit on pending entries; lower \
-                        `max_prefetch`, or reduce the backlog if the queue is keyed (its waiting messages \
-                        count as pending)";
+                        `max_prefetch`; on a keyed queue, waiting messages also count as pending, so reduce \
+                        the backlog";
             new(ErrorKind::Refused).with_message(text)
         } else {
             // Transient: `LOADING`, `BUSY`, `OOM`, `MISCONF`, `NOREPLICAS`, `CLUSTERDOWN`, and the quota of a host.

@@ -155,7 +155,8 @@ fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
     if parameter.as_ref().is_some_and(|parameter| parameter != database) {
         tracing::warn!(
             target: LOG,
-            "ignoring the URL's `db` or `database` parameter, because the path selects the database; {}",
+            "ignoring the URL's `db` or `database` parameter, because only the path selects the database (0 \
+             by default); {}",
             forms.plain
         );
     }

@@ -167,7 +167,8 @@ async fn refuse_replica(session: Session) -> Result<Session> {
     match greeting(&session, "role").await?.as_deref() {
         // In a cluster, a replica redirects to its primary.
         Some("replica") if greeting(&session, "mode").await?.as_deref() != Some("cluster") => {
-            Err(Error::new(ErrorKind::Disconnected, "connect").with_message("the server is a replica"))
+            Err(Error::new(ErrorKind::Disconnected, "connect")
+                .with_message("the server is a replica, but windlass needs the primary"))
         }
         _ => Ok(session),
     }

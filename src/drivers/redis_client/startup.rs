@@ -101,10 +101,9 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     let mut risks = Vec::new();
     if info.get::<String>("aof_enabled").as_deref() == Some("0") {
         // With the setting only in its file, Redis ignores its snapshot at the next start.
-        let text = "AOF persistence is off, so Redis can lose messages when it restarts; on a hosted server, \
-                    enable it in the provider's settings or plan; on your own server, run \
-                    `CONFIG SET appendonly yes` before you add `appendonly yes` to the configuration file, \
-                    or Redis will restart empty";
+        let text = "AOF persistence is off, so Redis can lose messages when it restarts; enable it in your \
+                    provider's settings, or run `CONFIG SET appendonly yes` before you edit the \
+                    configuration file (editing only the file makes Redis restart empty)";
         risks.push(("persistence", text));
     }
     if evicts(info, "allkeys") {

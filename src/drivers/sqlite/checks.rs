@@ -38,9 +38,9 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
     if is_shared && wal::has_reset_race(rusqlite::version_number()) {
         tracing::warn!(
             target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
-            "in this SQLite version, a WAL checkpoint on another connection can lose commits; upgrade \
-             `libsqlite3-sys` to get SQLite 3.51.3 or later, or set `PRAGMA wal_autocheckpoint = 0` on your \
-             other connections",
+            "this SQLite version has a bug that can lose commits when another connection checkpoints the \
+             WAL; upgrade `libsqlite3-sys` to get SQLite 3.51.3 or later, or set `PRAGMA wal_autocheckpoint \
+             = 0` on your other connections",
         );
     }
     // Only Linux has this list.

@@ -41,7 +41,8 @@ pub(super) fn follow(transaction: &mut Transaction<'_>, queue: &str, depth: u32)
         transaction.waiters.expect(queue, now);
         tracing::warn!(
             target: LOG, queue, messages,
-            "the system clock was set back, so short message delays will start over"
+            "the system clock was set back, so windlass restarted the delays of messages that were delayed \
+             by up to a minute; longer delays will end late"
         );
     }
     Ok(())

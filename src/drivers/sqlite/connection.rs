@@ -105,7 +105,9 @@ impl File {
             if let Err(error) = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
                 tracing::warn!(
                     target: LOG, error = %Escaped(error),
-                    "failed to checkpoint the write-ahead log after the database file was moved or deleted"
+                    "the database file was moved or deleted, and the final checkpoint failed, so a moved \
+                     file may lack the latest messages; keep the old `-wal` file together with the moved \
+                     file"
                 );
             }
         }
@@ -177,7 +179,8 @@ impl File {
         {
             tracing::warn!(
                 target: LOG, error = %Escaped(format!("{failure:?}")),
-                "failed to roll back a transaction"
+                "failed to roll back a transaction, so the database may stay locked; if later operations \
+                 keep failing, restart this process"
             );
         }
     }

@@ -85,8 +85,8 @@ impl Failure {
             Self::Locked(time) => error(
                 ErrorKind::Timeout,
                 &format!(
-                    "another connection has locked the database for {time:?}; keep your transactions short, \
-                     and to publish inside one, insert into the `windlass_publish` view"
+                    "another connection has locked the database for {time:?}; keep your transactions short; \
+                     to publish inside your own transaction, insert into the `windlass_publish` view"
                 ),
             ),
             Self::Hanging(time) => error(
@@ -132,9 +132,9 @@ impl Failure {
     }
 }
 
-const READ_ONLY: &str = "cannot open or write to the database; check that this user can write to the file, \
-                         its `-wal` and `-shm` files and its directory, that the URL has no `mode=ro`, and \
-                         that the open file limit is not reached";
+const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of the file, its \
+                         `-wal` and `-shm` files and its directory; other causes are `mode=ro` in the URL \
+                         and the open file limit";
 
 const DISK: &str = "a disk I/O error occurred; check the disk's health, free space and quota";
 

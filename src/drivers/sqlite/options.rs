@@ -87,8 +87,13 @@ impl Options {
             _ if url.path.is_empty() => {
                 return Err(invalid("the URL has no file path; write `sqlite://queue.db`"));
             }
-            _ => std::path::absolute(&url.path)
-                .map_err(|error| invalid("cannot find the working directory").with_source(error))?,
+            _ => std::path::absolute(&url.path).map_err(|error| {
+                invalid(
+                    "cannot find the working directory; use an absolute path in the \
+                                          URL",
+                )
+                .with_source(error)
+            })?,
         };
         let lease = lease.unwrap_or(LEASE).min(LONGEST_WAIT);
         if lease < Duration::from_secs(1) {

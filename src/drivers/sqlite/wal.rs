@@ -105,8 +105,8 @@ impl Wal {
                 let error = failure.explain("checkpoint", &self.path);
                 tracing::warn!(
                     target: LOG, error = %Escaped(Chain(&error)),
-                    "failed to checkpoint the write-ahead log, so it may still hold the latest messages; \
-                     keep the `-wal` file together with the database file",
+                    "failed to checkpoint the write-ahead log before closing, so the latest messages may be \
+                     only in the `-wal` file; keep the `-wal` file together with the database file",
                 );
             }
         }

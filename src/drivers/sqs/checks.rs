@@ -128,15 +128,16 @@ impl Checks {
         if let Policy::Moves { receives: receives @ ..ATTEMPTS, .. } = known.settings.policy {
             let text = format!(
                 "the redrive policy's `maxReceiveCount` is {receives}, but the default retry policy needs \
-                 {ATTEMPTS} attempts; raise `maxReceiveCount`"
+                 {ATTEMPTS} attempts, so SQS may dead-letter messages before their last retry; raise \
+                 `maxReceiveCount`"
             );
             findings.warn("redrive policy", text);
         }
         if known.is_blind {
             findings.warn(
                 "permissions",
-                "the user lacks the permission to check for a redrive policy; if the queue has one, SQS may \
-                 dead-letter healthy messages; allow `sqs:GetQueueAttributes`",
+                "the user lacks the permission to read the queue's redrive policy, so windlass cannot keep \
+                 such a policy from dead-lettering healthy messages; allow `sqs:GetQueueAttributes`",
             );
         }
         Ok(())
@@ -148,8 +149,8 @@ impl Checks {
             (&known.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
-                "received a message that was {oldest} s old, and SQS deletes messages after {limit} s; raise \
-                 `MessageRetentionPeriod`, or add consumers"
+                "received a message that was {oldest} s old, and SQS deletes messages after {limit} s, so \
+                 waiting messages may soon be lost; raise `MessageRetentionPeriod`, or add consumers"
             );
             findings.warn("retention", text);
         }
@@ -204,8 +205,8 @@ pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
         Policy::Moves { target, receives } => (
             ErrorKind::Unsupported,
             format!(
-                "the redrive policy moves a message to \"{target}\" when its receive count exceeds \
-                 {receives}; use `stats` instead, or remove the policy"
+                "the redrive policy moves a message to \"{target}\" after {receives} receives, so browsing \
+                 could dead-letter messages; use `stats` instead, or remove the policy"
             ),
         ),
         Policy::Unknown => (

@@ -17,8 +17,8 @@ pub(super) type Form = (Message, Attributes);
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
     const NEW_ID: &str = "each copy gets a new deduplication id, because SQS would otherwise drop it \
                           as a duplicate";
-    const HIDDEN: &str = "only the first 10 dead letters of each message group are visible if SQS or another \
-                          application put them there; redrive or purge those to reach the rest";
+    const HIDDEN: &str = "only the first 10 dead letters of each message group are visible, unless windlass \
+                          itself dead-lettered them; redrive or purge the visible ones to reach the rest";
     match command {
         _ if !Name::new(queue).is_fifo() => Vec::new(),
         Copying::Export => vec![HIDDEN],

@@ -152,7 +152,8 @@ impl Deliveries {
             let cause = Cause::new("max_receive_count").with_detail(reason_for_return(action));
             tracing::warn!(
                 target: "windlass::sqs", queue, id = received.id(), attempt = received.attempt(), cause = %Escaped(cause),
-                "a message will be dead-lettered by the redrive policy"
+                "a message will be dead-lettered by the redrive policy instead of being retried, because it \
+                 has reached `maxReceiveCount`; to allow more attempts, raise that setting"
             );
         }
     }
@@ -212,8 +213,9 @@ impl Deliveries {
             }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
             Action::Retry { message, .. } if self.must_hold(message) => {
-                let text = "the dead-letter queue refused the message, and SQS cannot requeue it without \
-                            losing its cause";
+                let text = "the dead-letter queue refused the message, which stays in flight, because \
+                            requeuing it would lose the cause of its failure; check that the dead-letter \
+                            queue exists and allows `sqs:SendMessage`";
                 return Err(Error::new(ErrorKind::Refused, "settle")
                     .with_message(text)
                     .with_transient(false));
@@ -250,8 +252,9 @@ impl Deliveries {
         let (id, error) = (copy.id(), Chain(&error));
         tracing::warn!(
             target: "windlass::sqs", queue, id, error = %Escaped(&error),
-            "failed to replace a message with a copy, so the original will be redelivered and a redrive \
-             policy may dead-letter it"
+            "failed to republish a message, which would have reset its receive count; the message is not \
+             lost, but a redrive policy may dead-letter it early; check that the consumer has \
+             `sqs:SendMessage` on its own queue"
         );
         Some(delay)
     }
@@ -314,9 +317,16 @@ impl Deliveries {
 
 /// Returns why a retry or a requeue has returned its message. SQS does not record that when it moves the message.
 fn reason_for_return(action: &Action) -> String {
-    let Action::Retry { message, .. } = action else { return "requeued on its last receive".to_owned() };
+    let Action::Retry { message, .. } = action else {
+        return "requeued on the last receive that the redrive \
+                                                              policy allows"
+            .to_owned();
+    };
     match DeadLetter::pending(message) {
         Some(letter) => DeadLetter::attempts_and_cause(&letter).1.to_string(),
-        None => message.last_error().unwrap_or("retried on its last receive").to_owned(),
+        None => message
+            .last_error()
+            .unwrap_or("retried on the last receive that the redrive policy allows")
+            .to_owned(),
     }
 }

@@ -51,7 +51,8 @@ pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message
         if SystemClock.now() >= end || bytes >= MAX_BYTES {
             tracing::warn!(
                 target: "windlass::sqs", queue = deliveries.queue.text, sorted = all.len(),
-                "there are too many dead letters to sort, so they may be processed out of order"
+                "the FIFO queue has more dead letters than windlass can sort by age in one pass, so they \
+                 may be read or redriven out of order; none are lost"
             );
             break;
         }

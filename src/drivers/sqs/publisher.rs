@@ -93,7 +93,11 @@ impl Publisher {
             );
         }
         if !delay.is_zero() && is_fifo {
-            return refused(ErrorKind::Unsupported, "SQS FIFO queues do not support per-message delays");
+            return refused(
+                ErrorKind::Unsupported,
+                "SQS FIFO queues do not support per-message delays; \
+                                                    publish without a delay, or use a standard queue",
+            );
         }
         let (is_dead, delay) = (is_dead_letter_queue(queue), Some(delay).filter(|delay| !delay.is_zero()));
         if message.is_copy() && message.metadata::<Properties>().is_some() {
@@ -150,8 +154,9 @@ impl Publisher {
                  appears only in this log line"
             }
             Some(_) if copy::is_full(letter) => {
-                "a dead letter is at the SQS limit of 10 message attributes, so one of them was moved into \
-                 `windlass-properties`; a redrive will restore it"
+                "a dead letter is at the SQS limit of 10 message attributes, so one attribute was moved \
+                 into `windlass-properties` to make room for the cause; a redrive will restore the \
+                 attribute"
             }
             Some(_) => return Ok(()),
         };

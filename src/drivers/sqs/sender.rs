@@ -144,7 +144,10 @@ pub(super) fn for_caller(error: Error) -> Error {
 }
 
 fn no_id() -> Error {
-    Error::new(ErrorKind::Other, "publish").with_message("the response has no message id")
+    Error::new(ErrorKind::Other, "publish").with_message(
+        "the SQS response has no message id, so the \
+                                                          message may not have been stored",
+    )
 }
 
 impl Outlet for Sender {

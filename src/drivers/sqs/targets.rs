@@ -57,8 +57,8 @@ fn chosen(queue: &Queue, target: &str) -> Result<String> {
     let text = match queue.sibling(target) {
         Some(target) if Name::new(&target).native() != queue.name().native() => return Ok(target),
         Some(_) => {
-            "dead letters would be redelivered to the handler that failed them; set `dead_letter_queue` to \
-             another queue"
+            "the queue cannot be its own dead-letter queue, because dead letters would be redelivered to \
+             the handler that failed them; set `dead_letter_queue` to another queue"
         }
         None if !queue.name().is_plain() => return Ok(target.to_owned()),
         None => "the dead-letter queue is in another account or region; specify both queues by their ARNs",
@@ -84,8 +84,8 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading dead letters from `{default}` until it is empty; to read the redrive policy's target \
-         `{target}` now, set the `dead_letter_queue` option",
+        "the queue has two dead-letter queues, and only `{default}` is read while it has messages; to read \
+         the redrive policy's target instead, set the `dead_letter_queue` option to `{target}`",
         default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)

@@ -60,7 +60,11 @@ async fn what_bullmq_cannot_store_is_refused_with_the_fix() {
             ErrorKind::Invalid,
             NAME,
         ),
-        (broker.publish("orders.dlq", "{}").await.err(), ErrorKind::Unsupported, "publish to that queue"),
+        (
+            broker.publish("orders.dlq", "{}").await.err(),
+            ErrorKind::Unsupported,
+            "publish to \"orders\" instead",
+        ),
         (
             broker.source_with("orders", &other_letters).await.err(),
             ErrorKind::Unsupported,

@@ -37,9 +37,9 @@ async fn a_prefix_and_a_database_can_be_chosen() {
 #[tokio::test]
 async fn a_wrong_url_is_refused_with_the_fix() {
     for (url, fix) in [
-        ("bullmq://", "write `bullmq://"),
-        ("bullmq://127.0.0.1/bull", "write `bullmq://"),
-        ("bullmq+sentinel://127.0.0.1", "write `bullmq+sentinel://"),
+        ("bullmq://", "such as `bullmq://"),
+        ("bullmq://127.0.0.1/bull", "such as `bullmq://"),
+        ("bullmq+sentinel://127.0.0.1", "such as `bullmq+sentinel://"),
         ("bullmq://127.0.0.1?prefix=", "parameter prefix"),
         ("bullmq://127.0.0.1?keep_completed=all", "a number"),
         ("bullmq://127.0.0.1?use_tls=1", "`bullmqs://`"),

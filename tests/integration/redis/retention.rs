@@ -115,7 +115,7 @@ async fn other_groups_and_the_streams_of_other_programs_lose_nothing() {
             .await;
     }
     let _source = broker.source("orders").await.unwrap();
-    until("it warns", async || logs.count("until another consumer group has acked them") == 1).await;
+    until("it warns", async || logs.count("another consumer group has not acked them") == 1).await;
     assert_eq!(bodies(&redis, "{orders}.dlq").await, ["2", "3", "4"]);
 }
 

@@ -105,7 +105,7 @@ async fn a_database_in_a_parameter_causes_a_warning_and_hides_no_stored_message(
         let _guard = log_to(logs.clone());
         let broker = windlass::open(&format!("{}?{query}", url(&server))).await.unwrap();
         assert_eq!(broker.stats("orders").await.unwrap().ready, 1);
-        assert_eq!(logs.text().matches("[/database]").count(), 1, "{}", logs.text());
+        assert_eq!(logs.text().matches("host:6379/0").count(), 1, "{}", logs.text());
     }
 }
 

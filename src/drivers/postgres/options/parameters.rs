@@ -101,7 +101,10 @@ impl Parameters {
     fn reason_to_ignore(&self, name: &str, value: &str) -> Option<&'static str> {
         let has = |name| self.get(name).is_some();
         let is_complete = (has("host") || has("hostaddr")) && has("user");
-        let of_url = is_complete.then_some("the URL already specifies a host and a user");
+        let of_url = is_complete.then_some(
+            "the URL already specifies a host and a user, so the variable \
+                                            may be meant for another application",
+        );
         match name {
             "dbname" | "hostaddr" | "options" | "port" | "service" | "target_session_attrs" => of_url,
             "sslmode" if foreign::is_same(value, "disable") || foreign::is_same(value, "allow") => of_url

@@ -152,7 +152,8 @@ fn with_identity(tls: Tls, parameters: &Parameters) -> Result<Tls> {
     if !is_explicit && let Err(error) = Encryption::load(&identity, Trust::FileAndSystem) {
         tracing::warn!(
             target: "windlass::postgres", error = %Escaped(&error),
-            "ignoring the default client certificate, because it cannot be loaded"
+            "ignoring the default client certificate, because it cannot be loaded; if the server requires a \
+             certificate, set `sslcert` and `sslkey`"
         );
         return Ok(tls);
     }

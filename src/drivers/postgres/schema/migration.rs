@@ -66,7 +66,8 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
     built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
         error.with_context(
             "step",
-            "building the index for keyed queues; other queues already work, so migrate again later",
+            "building the index for keyed queues; other queues already work without it, so you can migrate \
+             again later",
         )
     })?;
     let has_changed = !matches!(found, Found::Current(_));
@@ -80,8 +81,8 @@ async fn build_index(connection: &Connection) -> Result<()> {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",
-                "building the index for keyed queues; this waits for all open transactions to end, but does \
-                 not block them"
+                "building the index for keyed queues; the build waits for all open transactions to end, but \
+                 does not block them"
             );
             for statement in [DROP_INDEX, CREATE_INDEX] {
                 connection.query_with(MIGRATE, &Profile::bare(HOUR), statement, &[]).await?;
