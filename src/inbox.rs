@@ -158,7 +158,7 @@ impl Inbox {
     fn argument(&self, parts: &[&str]) -> Result<String, HandlerError> {
         if self.retention.is_zero() {
             return Err(self.refusal(
-                "the retention is 0, so duplicates would never be detected; set a longer retention",
+                "the retention is 0, so the inbox would never detect a duplicate; set a longer retention",
             ));
         }
         note_inbox();

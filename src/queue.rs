@@ -309,7 +309,10 @@ pub(crate) fn missing_exchange(operation: &'static str, exchange: &str) -> Error
 pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
     let text = match operation {
         "claim" => "a queue with this name exists; use another name, or wait until its owner has closed it",
-        _ => "another source has claimed this queue; use another name, or wait until that source has closed",
+        _ => {
+            "this is an exclusive queue that another source has claimed; use another name, or wait until \
+             that source has closed"
+        }
     };
     Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)
 }

@@ -302,9 +302,9 @@ impl<S, O> Router<S, O> {
         if context.lacks_routes() {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 queue = context.sighting().queue,
-                "a wrapper hides the router from the consumer, so outages are not detected per route, and \
-                 all messages of a failing route can be dead-lettered; implement `Handler::inner_handler` \
-                 for the wrapper"
+                "the router is wrapped in another handler, so the consumer cannot detect outages per route, \
+                 and may dead-letter all messages of a failing route; implement `Handler::inner_handler` for \
+                 the wrapper"
             ));
         }
         let message = context.message();

@@ -264,7 +264,7 @@ pub trait MessageSource: Send + Sync + 'static {
 fn lease_without_extend() -> Error {
     Error::new(ErrorKind::Invalid, "renew leases").with_message(
         "the source declares a lease but cannot renew it, so a message with a slow handler would be handled \
-         twice; implement `MessageSource::extend`, or `inner_source` in a wrapper",
+         twice; implement `MessageSource::extend` (in a source wrapper, implement `inner_source` instead)",
     )
 }
 

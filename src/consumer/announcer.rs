@@ -107,8 +107,9 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route is throttled: its messages keep failing (suspected outage); until one succeeds, \
-                     at most 50 start per second, and the rest are postponed; {REPLACE_RULE}"
+                    "a route is throttled: its messages keep failing (suspected outage), so they are \
+                     postponed or slowed to 50 per second until one succeeds; to replace this throttling, \
+                     use `RetryPolicy::for_up_to` or a `circuit_breaker` (see `docs/outages.md`)"
                 );
                 self.hint_at_outage(error);
             }
@@ -178,7 +179,7 @@ impl Announcer<'_> {
             tracing::warn!(
                 queue,
                 reason = reason.name(),
-                "the consumer is throttled: {}",
+                "the consumer is throttled: {} (see `docs/poison_messages.md`)",
                 Escaped(explanation)
             );
         }
@@ -203,8 +204,8 @@ impl Announcer<'_> {
                 queue,
                 reason = reason.name(),
                 ?lasted,
-                "the consumer is no longer throttled; other messages are starting again, so any of them \
-                 could be the cause of a later crash"
+                "the consumer is no longer throttled, and has stopped isolating suspect messages; a crash \
+                 from now on may be caused by any message (see `docs/poison_messages.md`)"
             );
         } else {
             let status = status_word(reason);
@@ -218,21 +219,24 @@ impl Announcer<'_> {
             error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
         let explanation = match reason {
             StallReason::SuspectedOutage if is_dead_lettering => {
-                "20 messages failed in a row (suspected outage); messages that have no retries or set their \
-                 own attempts are still being dead-lettered; set a `circuit_breaker` to pause the consumer \
+                "20 messages failed in a row (suspected outage); messages without retries, or with their own \
+                 attempt limit, are still being dead-lettered; set a `circuit_breaker` to pause the consumer \
                  instead"
                     .to_owned()
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                format!(
-                    "20 messages failed in a row (suspected outage); until one succeeds, at most 50 \
-                     messages start per second; {REPLACE_RULE}"
-                )
+                "20 messages failed in a row (suspected outage); until one succeeds, at most 50 messages \
+                 start per second; to replace this throttling, use `RetryPolicy::for_up_to` or a \
+                 `circuit_breaker` (see `docs/outages.md`)"
+                    .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
-                format!("{}; the id of each suspect is logged just before it runs", reason.explanation())
+                format!(
+                    "{}; its id is logged just before it runs (see `docs/poison_messages.md`)",
+                    reason.explanation()
+                )
             }
             _ => reason.explanation().to_owned(),
         };
@@ -352,7 +356,7 @@ impl Announcer<'_> {
         for call in calls.iter().filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
             limited_warn!(
                 self.long_calls, now, target: module_path!(), queue,
-                "{}; if it is stuck, set a `timeout` to cancel such calls", Escaped(call.describe(now))
+                "{}; to cancel handler calls that hang, set a `timeout`", Escaped(call.describe(now))
             );
             self.long_call = Some(call.since);
         }

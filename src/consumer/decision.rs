@@ -110,7 +110,7 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
                 if !state.scheduler.is_releasing() {
                     limited_warn!(
                         control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = in_flight.message.id(),
-                        "the lease of a waiting message expired, so the messages behind it are being \
+                        "the lease of a waiting message expired, so it and the messages behind it are being \
                          requeued, and may be handled out of order; if this repeats, use a longer lease"
                     );
                 }
@@ -127,7 +127,7 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         ) {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {
-            postponed(delay, "other messages of its route have failed")
+            postponed(delay, "the message's route is throttled, because its other messages have failed")
         } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
             in_flight.decision.must_wait = true;
             Nack::requeue_now("still_running")

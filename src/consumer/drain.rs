@@ -45,7 +45,10 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
         within(&**clock, CLOSE_LIMIT, catch_async("close", async { control.source.close().await })).await;
     let closed = closed.map_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")), Result::flatten);
     if let Err(error) = &closed {
-        tracing::warn!(target: LOG, queue = &**queue, error = %Escaped(Chain(error)), "could not close the source");
+        tracing::warn!(
+            target: LOG, queue = &**queue, error = %Escaped(Chain(error)),
+            "could not close the source during the shutdown, so unsettled messages may be redelivered late"
+        );
     }
     let reported = async { tokio::join!(join(&mut tasks.reporting), control.released()) };
     within(&**clock, GRACE, reported).await;
@@ -73,8 +76,8 @@ async fn end_workers(control: &Control, tasks: &mut Tasks, timeout: Duration) {
         if let Some(call) = control.calls().first().filter(|_| !shutdown.is_cancelled()) {
             tracing::warn!(
                 target: LOG, queue = &**queue, handler = &*call.handler, id = call.message.id(),
-                "a handler is still running after `drain_timeout`, and is being cancelled; raise \
-                 `drain_timeout`, unless the handler itself is waiting for the shutdown"
+                "a handler is still running after `drain_timeout`, and is being cancelled so that the \
+                 consumer can stop; to give handlers more time to finish, raise `drain_timeout`"
             );
         }
         next_step.cancel();
@@ -82,8 +85,8 @@ async fn end_workers(control: &Control, tasks: &mut Tasks, timeout: Duration) {
     if within(&**clock, GRACE, join(&mut tasks.workers)).await.is_none() {
         tracing::error!(
             target: LOG, queue = &**queue,
-            "a handler is blocking its thread and cannot be stopped; move its blocking code into \
-             `spawn_blocking`"
+            "a handler is blocking its thread and cannot be stopped, so the shutdown continues without it; \
+             move its blocking code into `spawn_blocking`"
         );
         tasks.workers.abort_all();
     }

@@ -64,7 +64,7 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<Qu
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
                     "the idle consumer lacks the permission to count the ready messages, so it is stopping \
-                     without checking that the queue is empty"
+                     although the queue may not be empty; grant the permission to enable this check"
                 );
                 return None;
             }
@@ -77,7 +77,7 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<Qu
             Err(error) => tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
                 "the consumer is idle but keeps running, because it could not check that the queue is empty; \
-                 it will check again"
+                 `stop_when_idle` will check again later"
             ),
         }
         until_healthy_for(control, timeout.max(CHECK_INTERVAL)).await;

@@ -152,9 +152,9 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
         tracing::warn!(
             queue = &*control.queue,
             max_per_key,
-            "the keyed queue allows several messages per key at the same time, so they can be handled out of \
-             order; for ordering, run `windlass convert` with `--max-per-key 1`; otherwise, remove \
-             `ordered_by_key` if your code sets it"
+            "the consumer uses `ordered_by_key`, but the keyed queue allows several messages per key at the \
+             same time, so they can be handled out of order; run `windlass convert` with `--max-per-key 1` \
+             (see `docs/ordering.md`)"
         );
     }
 }
@@ -169,8 +169,8 @@ pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
         tracing::warn!(
             queue = source.queue_name(),
             "another process has also received messages from this queue, so messages with the same key can \
-             be handled out of order; for ordering across processes, use a keyed queue with a limit of 1 \
-             (see `docs/ordering.md`)"
+             be handled out of order; for ordering across processes, use a keyed queue that allows 1 message \
+             per key at a time (see `docs/ordering.md`)"
         );
     }
 }
@@ -203,7 +203,8 @@ fn of_message(
             tracing::warn!(
                 queue = &*control.queue, headers = ?Vec::from_iter(message.headers().names()),
                 "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` \
-                 has no effect; check the key function, or use `header_key`, which reads headers of any type"
+                 has no effect; check the key function; to use a header of any type as the key, use \
+                 `header_key`"
             );
         }
     }

@@ -59,7 +59,7 @@ impl ResultLog {
                 limited_warn!(
                     self.failed_settlements, self.clock.now(), target: LOG, queue, id,
                     settlement = %Escaped(settlement), error = %Escaped(Chain(error)),
-                    "a settlement failed, so the message may be redelivered"
+                    "a settlement (ack or nack) failed, so the message may be redelivered and handled again"
                 );
             }
             (Ok(()), Settlement::Ack) => {}
@@ -123,11 +123,12 @@ pub(super) fn summarize<'a>(
     if dead_lettered > 0 {
         tracing::warn!(
             target: LOG, queue, messages, retried, dead_lettered, first_id, attempt, settlement = %Escaped(settlement),
-            "a batch failed"
+            "a batch failed, and some or all of its messages are being dead-lettered"
         );
     } else {
         tracing::info!(
-            target: LOG, queue, messages, retried, first_id, attempt, settlement = %Escaped(settlement), "a batch failed"
+            target: LOG, queue, messages, retried, first_id, attempt, settlement = %Escaped(settlement),
+            "a batch failed, and some or all of its messages will be retried"
         );
     }
     true
@@ -138,7 +139,7 @@ pub(super) fn warn_about_ignored_prefetch(queue: &str) {
     tracing::warn!(
         target: LOG, queue,
         "the source does not implement `set_prefetch`, so one busy key can block the others, and prefetched \
-         messages can be reordered; in a wrapper, implement `inner_source`, or forward `set_prefetch` and \
-         `release_with`"
+         messages can be reordered; if it wraps another source, implement `inner_source` (see \
+         `docs/writing_a_source.md`)"
     );
 }

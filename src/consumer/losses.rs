@@ -24,8 +24,8 @@ pub(super) async fn run(control: Arc<Control>) {
                 limited_warn!(
                     control.warnings.cancelled_calls, now, target: LOG, queue, handler, id = message.id(),
                     after = ?(now - since), cause = loss.code(),
-                    "cancelling a handler call, because the broker has taken its message back and will \
-                     redeliver it: {}", Escaped(loss.explanation())
+                    "cancelling a handler call, because the broker will redeliver its message: {}",
+                    Escaped(loss.explanation())
                 );
             }
         }

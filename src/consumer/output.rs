@@ -71,11 +71,13 @@ impl OutputCheck {
         ACKED_BY_DEFAULT.set("");
         let settlement = decide();
         if settlement == Settlement::Ack && ACKED_BY_DEFAULT.get() == type_name::<O>() {
-            self.warning.call_once(|| tracing::warn!(
-                target: LOG, queue = self.queue, output = type_name::<O>(),
-                "`default_on_result` acks each `Ok` of this type, even one that contains an error or unfinished work; \
-                 match every `Ok` in `on_result`, and return `Settlement::Ack` for a success"
-            ));
+            self.warning.call_once(|| {
+                tracing::warn!(
+                    target: LOG, queue = self.queue, output = type_name::<O>(),
+                    "`default_on_result` acked an `Ok` whose value may contain an error or unfinished work; \
+                     handle every `Ok` in your `on_result`, and return `Settlement::Ack` only for a success"
+                )
+            });
         }
         settlement
     }

@@ -90,14 +90,17 @@ impl StallReason {
             Self::NotReady => "`readiness` reports that the service is not ready",
             Self::CircuitOpen => "a circuit breaker is open",
             Self::SuspectedOutage => "all handler calls are failing (suspected outage)",
-            Self::SuspectMessage => "a possible poison message must run alone",
+            Self::SuspectMessage => "a possible poison message is isolated and must run alone",
             Self::WorkersBusy => "all workers are busy",
-            Self::KeysBusy => "messages are waiting for keys that a handler call or a retry holds",
+            Self::KeysBusy => {
+                "messages are waiting for earlier messages with the same key, which are still running or \
+                 waiting for a retry"
+            }
             Self::RateLimit => "the rate limit does not allow another handler call yet",
             Self::Requeued => "messages are being requeued again and again",
             Self::Source => "receiving or settling messages is failing or hanging",
-            Self::Blocked => "the source is blocked, so no messages arrive",
-            Self::SharedLimit => "the store of the shared limit is failing or not responding",
+            Self::Blocked => "the broker is not delivering messages (the source is blocked)",
+            Self::SharedLimit => "the store that holds the shared rate limit is failing or not responding",
         }
     }
 }

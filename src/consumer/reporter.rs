@@ -87,7 +87,10 @@ impl Reporter {
                 log.failed(message, failure, delay);
             }
             if !self.on_event.is_empty() && !emit(&self.on_event, &self.event(in_flight, result, now)) {
-                limited_error!(warnings.on_event_panics, now, target: LOG, queue = &**queue, "an `on_event` function panicked");
+                limited_error!(
+                    warnings.on_event_panics, now, target: LOG, queue = &**queue,
+                    "an `on_event` function panicked; the panic was caught, and does not affect the message"
+                );
             }
         }
     }

@@ -52,8 +52,8 @@ async fn pause_after(control: &Control, error: &Error, failures: u32) {
         limited_warn!(
             control.warnings.shared_limit_errors, control.clock.now(), target: module_path!(), queue = &*control.queue,
             error = %Escaped(&cause),
-            "the store of the shared limit is failing, so no handler call can start until it recovers; \
-             retrying"
+            "the store that holds the shared rate limit is failing, so no handler call can start until the \
+             store recovers; retrying"
         );
     }
     let pause = PAUSES.delay(failures, 0);

@@ -50,9 +50,9 @@ pub(super) fn check_retries_in_place(source: &dyn MessageSource, policy: &RetryP
     if let Some(default_timeout) = limits(source).consumer_timeout.filter(|limit| reaches(policy, *limit)) {
         tracing::warn!(
             target: LOG, queue = source.queue_name(), ?retry_for, ?default_timeout,
-            "retries in place can take longer than RabbitMQ's default `consumer_timeout`, after which the \
-             broker redelivers the message; raise that timeout if you have not already, or shorten the retry \
-             policy"
+            "with `retry_in_place`, the retries of a message can outlast RabbitMQ's default \
+             `consumer_timeout`, after which the broker redelivers the message; make sure that \
+             `consumer_timeout` is longer, or shorten the retry policy"
         );
     }
 }

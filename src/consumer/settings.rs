@@ -150,9 +150,9 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "`max_prefetch` is too low to fill all workers or batches, because on this keyed queue it \
-                 also counts running messages; raise it well above `max_concurrent` times the batch size, in \
-                 all replicas"
+                "`max_prefetch` is too low to keep all workers busy, because on this keyed queue it also \
+                 counts running messages; in all replicas, raise it well above `max_concurrent` (times \
+                 `max_batch_size` for batches)"
             );
         }
         check_retries(&*control.source, &control.retry_policy);

@@ -59,7 +59,8 @@ async fn listen<T>(signal: &'static str, received: impl Future<Output = io::Resu
     if let Err(error) = received.await {
         tracing::warn!(
             target: LOG, signal, error = %Escaped(error),
-            "cannot listen for a signal, so that signal will end the process without a graceful shutdown"
+            "failed to install a signal handler, so this signal will end the process without a graceful \
+             shutdown"
         );
         std::future::pending().await
     }

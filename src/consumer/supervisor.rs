@@ -163,8 +163,14 @@ fn note_panic(control: &Control, panic: &JoinError) {
 
 /// Returns the error for a task that must not end before the shutdown.
 fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
-    let text =
-        ended.map_or_else(|panic| panic.to_string(), |()| "a background task ended unexpectedly".to_owned());
+    let text = ended.map_or_else(
+        |panic| panic.to_string(),
+        |()| {
+            "a background task ended unexpectedly, so the consumer cannot continue; start a new consumer, or \
+             restart the process"
+                .to_owned()
+        },
+    );
     Error::new(ErrorKind::Other, operation).with_message(text)
 }
 

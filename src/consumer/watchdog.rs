@@ -30,8 +30,8 @@ const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
 /// The detail of a stall by [`Congestion`].
 pub(super) const CONGESTED: &str = "the prefetch is full of ordered messages for a failing route, so the \
-    other routes have to wait; raise `max_prefetch` and `max_prefetch_bytes`, or give the failing route its \
-    own queue";
+    other routes have to wait; fix the failing route, give it its own queue, or raise `max_prefetch` and \
+    `max_prefetch_bytes`";
 
 pub(super) struct Watchdog {
     /// The `timeout` of the consumer. A call within it is no stall.
@@ -289,8 +289,8 @@ impl Watchdog {
         let advice = match self.timeout {
             None => "set a `timeout` longer than your slowest job, so that calls that hang are cancelled",
             Some(_) => {
-                "`timeout` could not cancel the call, so it is probably blocking its thread; use \
-                 `spawn_blocking`"
+                "`timeout` could not cancel the call, so the handler is probably blocking its thread; move \
+                 blocking code into `spawn_blocking`"
             }
         };
         format!("{}; {advice}", call.describe(now))

@@ -164,9 +164,9 @@ impl Exit {
         if self.returns(message) != Some(0) {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(),
-                "a loop over the stream ended without settling a message that cannot be postponed, so it \
-                 will block the queue if this repeats; to retry and eventually dead-letter a failing \
-                 message, pass its result to `settle`"
+                "a loop over the stream ended without settling a message, which was requeued and can block \
+                 the queue if this repeats; to retry and eventually dead-letter a failing message, pass its \
+                 result to `settle`"
             );
         }
     }

@@ -117,8 +117,8 @@ impl Tracker {
         if beyond == 1 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = nack.cause().code(),
-                "a message has been redelivered {FREE_RETRIES} times without a delay; to retry and \
-                 eventually dead-letter a failing message, pass its result to `settle`"
+                "a message has been redelivered {FREE_RETRIES} times without a delay, and may be looping; to \
+                 retry and eventually dead-letter a failing message, pass its result to `settle`"
             );
         }
         match nack {

@@ -79,7 +79,10 @@ impl<D: Driver> Closing<D> {
     async fn run(self) {
         if let Err(error) = self.shared.close().await {
             let queue = self.shared.driver.queue_name();
-            tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "could not close a dropped source");
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "could not close a dropped source, so its unsettled messages may be redelivered late"
+            );
         }
     }
 }

@@ -119,8 +119,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(), bytes,
-                "prefetched messages exceed `max_prefetch_bytes`, because this broker can limit only their \
-                 number, not their size; lower `max_prefetch` to limit memory use"
+                "prefetched messages exceed `max_prefetch_bytes`, because this broker cannot limit the \
+                 prefetch by size; lower `max_prefetch` to limit memory use"
             );
         }
     }
@@ -200,7 +200,8 @@ impl<D: Driver> Shared<D> {
             let queue = self.driver.queue_name();
             tracing::error!(
                 target: LOG, queue, error = %Escaped(panic),
-                "the driver panicked while waiting for messages; polling instead"
+                "the driver panicked while waiting for messages; polling instead, so new messages may arrive \
+                 slightly later"
             );
         }
         self.clock.sleep(FALLBACK_POLL).await;
@@ -237,9 +238,8 @@ impl<D: Driver> Shared<D> {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(
                         target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                        "messages that were in flight during many lost connections are being moved to the \
-                         end of the queue, so that they are not mistaken for poison messages; check the \
-                         network"
+                        "the connection was lost many times, so the affected messages are being moved to the \
+                         end of the queue to avoid being mistaken for poison messages; check the network"
                     );
                 }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });

@@ -42,8 +42,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
-                "the broker refused a retry, so retries are waiting in this process instead, and a restart \
-                 will reset their attempt counts (see `docs/existing_queues.md`)"
+                "the broker refused a retry, so retries are waiting in this process's memory instead; \
+                 nothing is lost, but a restart will reset their attempt counts; fix the cause of the \
+                 refusal (see `docs/existing_queues.md`)"
             );
         }
         self.driver.set_in_use(&claim.token, false);
@@ -60,8 +61,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue,
-                "retries that the broker refused have filled `max_prefetch_bytes`, so no new messages are \
-                 being fetched; fix the cause of the refusal, such as a missing permission"
+                "retries that the broker refused are waiting in memory and have filled `max_prefetch_bytes`, \
+                 so no new messages are being fetched; fix the cause of the refusal, such as a missing \
+                 permission"
             );
         }
     }

@@ -78,7 +78,12 @@ pub fn read(mut message: Message, properties: &str) -> Result<Message> {
                 table.values().for_each(|value| find_large_numbers(value, &mut numbers));
                 message.with_headers(read_table(table)).with_large_numbers(numbers)
             }
-            _ => return Err(invalid(format!("the property `{name}` is unknown or has the wrong type"))),
+            _ => {
+                return Err(invalid(format!(
+                    "the property `{name}` is unknown or has the wrong type; expected `content_type`, \
+                     `content_encoding` or `correlation_id` (strings), or `headers` (an object)"
+                )));
+            }
         };
     }
     Ok(message)

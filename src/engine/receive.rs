@@ -122,8 +122,8 @@ impl<D: Driver> Shared<D> {
         if self.gap()(state) {
             limited_warn!(
                 state.recovery.lost_places, self.clock.now(), target: LOG, queue = self.driver.queue_name(),
-                "the lease of a prefetched message expired, so the messages behind it are being requeued, \
-                 and may be handled out of order; if this repeats, use a longer lease"
+                "the lease of a prefetched message expired, so it and the messages behind it are being \
+                 requeued, and may be handled out of order; if this repeats, use a longer lease"
             );
             drop(self.start_release(state)); // wakes the caller at its end
         }

@@ -187,8 +187,10 @@ impl<D: Driver> Shared<D> {
         if state.recovery.takes_warning(call, now) {
             let text = match call {
                 Call::Fetch => "cannot receive messages; retrying",
-                Call::Settle => "cannot settle a message; it may be redelivered",
-                Call::DeadLetter => "cannot dead-letter a message; retrying in 30 s",
+                Call::Settle => {
+                    "cannot settle a message (ack or nack), so it may be redelivered and handled again"
+                }
+                Call::DeadLetter => "cannot dead-letter a message, but it is not lost; retrying in 30 s",
                 Call::Look => {
                     "a check of the queue failed, so the source may be unable to receive messages; retrying"
                 }

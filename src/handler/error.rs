@@ -144,7 +144,7 @@ impl HandlerError {
     /// }
     /// ```
     pub fn later(delay: Duration) -> Self {
-        Class::Later(delay).with("the handler asked for a delay".into())
+        Class::Later(delay).with("it returned `HandlerError::later`".into())
     }
 
     /// Creates an error for an invalid payload, which dead-letters the message.
@@ -331,12 +331,24 @@ impl fmt::Display for HandlerError {
             Self::Panicked { message } => write!(f, "panicked: {message}"),
             Self::RetryExhausted { attempts, .. } => write!(f, "failed {attempts} times"),
             Self::CircuitOpen { retry_after } => {
-                write!(f, "not called, the circuit breaker is open for another {retry_after:?}")
+                write!(
+                    f,
+                    "the handler was not called, because its circuit breaker is open for another \
+                     {retry_after:?}"
+                )
             }
-            Self::BackpressureReject => f.write_str("not called, too many calls are already waiting"),
-            Self::Dropped => f.write_str("not called, a newer call took its place"),
-            Self::NotRunning => f.write_str("not finished, the consumer or its broker was closed"),
-            Self::Later { delay, .. } => write!(f, "try again in {delay:?}"),
+            Self::BackpressureReject => {
+                f.write_str("the handler was not called, because too many calls are already waiting for it")
+            }
+            Self::Dropped => f.write_str(
+                "the handler was not called, because too many calls were waiting and `drop_oldest` dropped \
+                 this one",
+            ),
+            Self::NotRunning => f.write_str(
+                "the handler did not finish, because the consumer, its broker or a tower `Buffer` was \
+                 closed",
+            ),
+            Self::Later { delay, .. } => write!(f, "the handler asked to be called again in {delay:?}"),
             Self::UnknownKind { kind, .. } => write!(f, "no route for the kind {kind:?}"),
         }
     }

@@ -304,7 +304,7 @@ impl Drop for Observed<'_> {
         if !emit(observers, &event) {
             limited_error!(
                 self.panics, context.clock().now(), target: module_path!(), handler = &**name,
-                "an `on_event` function panicked"
+                "an `on_event` function panicked; the panic was caught, and does not affect the message"
             );
         }
     }

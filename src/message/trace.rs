@@ -108,7 +108,10 @@ impl FromStr for TraceParent {
 
     fn from_str(header: &str) -> Result<Self, Error> {
         Self::parse(header.as_bytes()).ok_or_else(|| {
-            Error::new(ErrorKind::Invalid, "parse").with_message("not a W3C traceparent header")
+            Error::new(ErrorKind::Invalid, "parse").with_message(
+                "not a W3C traceparent header; expected `00-<trace id>-<parent id>-<flags>`, with 32, 16 and \
+                 2 hex digits",
+            )
         })
     }
 }

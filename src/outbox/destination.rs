@@ -101,8 +101,8 @@ impl Destination {
             (None, None, Some(name)) if is_set(message, BROADCAST) => Ok(Self::broadcast_to(name, key)),
             (None, None, Some(name)) => Ok(Self::exchange(name, key)),
             _ => Err(Error::new(ErrorKind::Invalid, "relay").with_message(format!(
-                "the message must have exactly one destination; store it with `Outbox::row`, or set the \
-                 header `{QUEUE}`"
+                "the outbox message must have exactly one destination header; create it with `Outbox::row`, \
+                 or set only the header `{QUEUE}`"
             ))),
         }
     }

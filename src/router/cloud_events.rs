@@ -56,9 +56,9 @@ pub(super) fn data(message: &Message) -> Result<Option<Box<Message>>, BoxError> 
     let body = match (data, base64) {
         (Some(data), _) if content_type.to_ascii_lowercase().contains("json") => data.get().into(),
         (Some(data), _) => text(data)?.into_bytes(),
-        (None, Some(base64)) => {
-            STANDARD.decode(text(base64)?).map_err(|error| format!("invalid `data_base64`: {error}"))?
-        }
+        (None, Some(base64)) => STANDARD
+            .decode(text(base64)?)
+            .map_err(|error| format!("invalid `data_base64` in the CloudEvent: {error}"))?,
         (None, None) => b"null".to_vec(),
     };
     let data = message.clone().with_body(body).with_content_type(content_type);

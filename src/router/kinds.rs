@@ -115,7 +115,7 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
         return Reading::Kind(Cow::Borrowed(topic));
     }
     Reading::Missing(
-        "the message has no routing key; publish it through an exchange, even if it is delayed, \
+        "the message has no routing key to route by; publish it through an exchange, even if it is delayed, \
          or set its kind with `with_kind`"
             .into(),
     )
@@ -128,7 +128,11 @@ pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Reading<'a> {
         || header(message, message.headers().names().find(|other| other.eq_ignore_ascii_case(name))?);
     header(message, name).or_else(in_other_case).unwrap_or_else(|| {
         Reading::Missing(
-            format!("the message has no header `{name}`, from which the router reads its kind").into(),
+            format!(
+                "the message has no header `{name}`, from which the router reads the message's kind; set the \
+                 header when publishing, or add a `fallback`"
+            )
+            .into(),
         )
     })
 }
@@ -146,7 +150,11 @@ pub(super) fn of_function(message: &Message, function: impl FnOnce() -> Option<S
         },
     };
     let Some(kind) = found else {
-        return Reading::Missing("the function passed to `Router::by` returned no kind".into());
+        return Reading::Missing(
+            "the function passed to `Router::by` returned no kind for this message; add a `fallback` to \
+             handle such messages"
+                .into(),
+        );
     };
     let own_stream = message.route().and_then(|route| route.key.strip_prefix(OWN_SUBJECTS));
     let is_from_subject =
@@ -172,7 +180,11 @@ fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxErro
     let json = json_of(message)?;
     let Some(value) = find(&json, path)? else {
         return Ok(Reading::Missing(
-            format!("the body has no field `{path}`, from which the router reads the message's kind").into(),
+            format!(
+                "the body has no field `{path}`, from which the router reads the message's kind; set the \
+                 field when publishing, or add a `fallback`"
+            )
+            .into(),
         ));
     };
     Ok(of_json(value, path)?)
@@ -187,8 +199,8 @@ fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>
     let mut kinds = listed_kinds(value)?;
     if kinds.is_empty() {
         let reason = format!(
-            "`{place}` is not a string or a list of strings, so it cannot be used as the \
-             kind; route by a field inside it"
+            "the router cannot read the message's kind from `{place}`, which holds a JSON object or an \
+             unusable list; route by a field or header that holds a string, or add a `fallback`"
         );
         return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
     }

@@ -34,7 +34,7 @@ impl<O> Router<(), O> {
 
 fn read(codec: &ConfluentAvro, message: &Message) -> Reading<'static> {
     const NO_NAME: &str = "the message is a tombstone or is not an Avro record, so it has no record name to \
-        route by; add a `fallback`";
+        route by; add a `fallback` to handle such messages";
     match codec.known_record_name(message) {
         Ok(Some(name)) => Reading::Kind(name.into()),
         Ok(None) => Reading::Missing(NO_NAME.into()),

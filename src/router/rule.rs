@@ -87,9 +87,9 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "no route for the kind that the router found, so the message is routed by its \
-                 `windlass-kind` header instead; use `Router::strict_kinds` to treat it as unknown, or \
-                 `Router::new` to always route by that header"
+                "the message's kind has no route, but its `windlass-kind` header has one, so that route is \
+                 used; use `Router::strict_kinds` to treat such messages as unknown, or `Router::new` to \
+                 always route by that header"
             );
         }
         Choice::Route(route)

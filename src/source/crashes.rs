@@ -92,7 +92,11 @@ fn too_many_deliveries(message: &Message, losses: Losses, broker: Capabilities) 
     let unsettled = message.unsettled_deliveries();
     let has_survived_some = losses.total > 0 || message.crashes() < unsettled;
     if losses.of_handler(message, broker) >= MAX_UNSETTLED {
-        Some(format!("the broker took back {} deliveries before the handler finished", losses.total))
+        Some(format!(
+            "{} deliveries ended before the handler finished, for example because of an expired lease or a \
+             broker timeout",
+            losses.total
+        ))
     } else if unsettled >= MAX_UNSETTLED && !has_survived_some {
         Some(format!("{unsettled} deliveries ended with a crash or a lost connection"))
     } else if message.attempt() > MAX_DELIVERIES && !broker.exact_attempts {
@@ -131,20 +135,21 @@ pub(crate) fn announce(
         Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
             "a possible poison message is about to run alone; it will be dead-lettered after {MAX_UNSETTLED} \
-             crashes, or sooner if you set the environment variable `{POISON_IDS}` to its id"
+             crashes, or sooner if you set the environment variable `{POISON_IDS}` to its id (see \
+             `docs/poison_messages.md`)"
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
-            "a possible poison message is about to run alone; it may only have been in flight during many \
-             restarts, but if the process crashes now, set the environment variable `{POISON_IDS}` to its id \
-             to dead-letter it"
+            "a possible poison message is about to run alone; it was in flight during many restarts; if the \
+             process crashes now, dead-letter the message by setting the environment variable `{POISON_IDS}` \
+             to its id (see `docs/poison_messages.md`)"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
-                "a possible poison message is about to run alone; it was redelivered, and this queue cannot \
-                 count crashes; if the process crashes now, set the environment variable `{POISON_IDS}` to \
-                 its id to dead-letter it"
+                "a possible poison message is about to run alone; this queue cannot count crashes; if the \
+                 process crashes now, dead-letter the message by setting the environment variable \
+                 `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
             );
             // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
             if broker.exact_attempts {

@@ -131,8 +131,8 @@ impl Custom {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
                 "a source wrapper does not forward `{}`, so leases may expire during a handler call, and a \
-                 shutdown may leave messages in flight; implement `MessageSource::inner_source`, or, if it \
-                 wraps several sources, forward `capabilities`, `extend`, `release`, `close` and `clock`",
+                 shutdown may leave messages in flight; implement `MessageSource::inner_source` (see \
+                 `docs/writing_a_source.md`)",
                 Escaped(method)
             ));
         }
@@ -155,9 +155,8 @@ impl Custom {
 
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
-        "the source returned a receipt that its `inner_source` did not issue; if it wraps several sources or \
-         issues its own receipts, implement `capabilities`, `extend`, `release`, `close` and `clock` instead \
-         of `inner_source`",
+        "a source wrapper returned a receipt that its `inner_source` did not issue; remove `inner_source` \
+         from the wrapper, and forward `capabilities`, `extend`, `release`, `close` and `clock` instead",
     )
 }
 
@@ -224,9 +223,9 @@ impl MessageSource for Custom {
         if is_default && self.capabilities().partitioned {
             self.partition_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "the source does not implement `set_in_use`, so waiting messages delay a rebalance, and may \
-                 be handled here while their partition moves to another consumer; in a wrapper, implement \
-                 `inner_source`, or forward `set_in_use`"
+                "the source does not implement `set_in_use`, so a rebalance may be delayed, and two \
+                 consumers may handle the same message; if it wraps another source, implement `inner_source` \
+                 (see `docs/writing_a_source.md`)"
             ));
         }
         may_use

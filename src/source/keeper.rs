@@ -46,7 +46,7 @@ impl Loss {
     pub(crate) fn explanation(self) -> &'static str {
         match self {
             Self::Connection => {
-                "the connection was lost, or the call exceeded a broker timeout such as RabbitMQ's \
+                "the connection was lost, or the handler exceeded a broker timeout such as RabbitMQ's \
                  `consumer_timeout`"
             }
             Self::Lease => "the lease expired",
@@ -227,7 +227,11 @@ impl Keeper {
         // Each source can refuse a delivery that it knows to be lost, which `extend` would ask the broker about.
         let Some(entry) = self.get(id) else { return true };
         catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
-            self.warn(&panic, "the source panicked in `set_in_use`; continuing without that call");
+            self.warn(
+                &panic,
+                "the source panicked in `set_in_use`; the panic was caught, and the message is handled as \
+                 usual",
+            );
             true
         })
     }
@@ -342,7 +346,7 @@ impl Keeper {
     /// Plans the next renewal, which comes soon after an error. Returns true if the lease is lost.
     fn end_renewal(&mut self, id: DeliveryId, began: Instant, result: Result<()>) -> bool {
         let (Some(_), Some(length)) = (self.get(id), self.capabilities.lease) else { return false };
-        let warning = "could not renew a lease, so the message may be redelivered";
+        let warning = "could not renew a lease, so the message may be redelivered and handled twice";
         let due = match result.inspect_err(|error| self.warn(error, warning)) {
             Ok(()) => Some(after(began, length / 3)),
             Err(error) if error.kind() == ErrorKind::Stale => None,

@@ -152,7 +152,8 @@ impl SourceOptions {
         let Some((name, _)) = options.into_iter().find(|(_, is_supported)| !is_supported) else {
             return Ok(());
         };
-        Err(Error::new(ErrorKind::Unsupported, "open").with_message(format!("remove the option `{name}`")))
+        Err(Error::new(ErrorKind::Unsupported, "open")
+            .with_message(format!("remove the option `{name}` from the source options")))
     }
 
     /// Returns the chosen dead-letter queue, or else `<queue>.dlq`. The result is `queue` for a dead-letter queue.

@@ -53,7 +53,7 @@ async fn a_failed_batch_has_one_line() {
         if batch.contexts()[0].attempt() == 1 { Err("the database is down") } else { Ok(()) }
     };
     let lines = lines(&bench, || BatchConsumer::with_codec(bench.queue.source(), Raw, insert).start()).await;
-    let expected = r#"INFO message=a batch failed queue="work" messages=100 retried=100 first_id="m-0" attempt=1 settlement=retry in 1s (handler_error: the database is down)"#;
+    let expected = r#"INFO message=a batch failed, and some or all of its messages will be retried queue="work" messages=100 retried=100 first_id="m-0" attempt=1 settlement=retry in 1s (handler_error: the database is down)"#;
     assert_eq!(lines[1..], [expected]);
 }
 
@@ -116,7 +116,7 @@ async fn handlers_that_hang_are_named_within_a_minute() {
         std::future::pending().await
     }
     for (workers, time, text) in
-        [(4, 60, "all workers are busy"), (5, 660, "if it is stuck, set a `timeout`")]
+        [(4, 60, "all workers are busy"), (5, 660, "calls that hang, set a `timeout`")]
     {
         let (bench, logs) = (bench(4), Logs::default());
         let _guard = log_to(logs.clone());

@@ -346,7 +346,7 @@ async fn on_rabbitmq_the_log_names_the_suspects_that_start_after_a_blocked_key_h
     let _replica = start_replica(&broker).await;
     work.clock.advance(secs(11)).await;
     let log = work.logs.text();
-    let (before, after) = log.split_once("any of them could be the cause of a later crash").expect(&log);
+    let (before, after) = log.split_once("a crash from now on may be caused by any message").expect(&log);
     assert!(before.contains(r#"id="blocked""#) && !after.contains(r#"id="blocked""#), "{log}");
     assert!(
         log.lines().any(|line| line.contains("starts beside others") && line.contains(r#"id="poison""#)),

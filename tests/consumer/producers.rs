@@ -82,7 +82,7 @@ async fn the_variants_in_the_guide_work() {
 async fn a_message_that_is_not_supported_gets_its_reason_and_is_not_ignored() {
     for (producer, name, expected) in [
         ("symfony", "php_serializer", "no header `type`"),
-        ("nestjs", "created_object_pattern", "route by a field inside it"),
+        ("nestjs", "created_object_pattern", "route by a field or header that holds a string"),
         ("celery", "created", "missing field `id`"),
         ("s3", "test_event_raw", "no field `Records.0.eventName`"),
     ] {

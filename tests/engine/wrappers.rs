@@ -97,7 +97,8 @@ async fn a_consumer_warns_about_each_default_of_a_wrapper_that_matters_to_it() {
         let _consumer =
             if has_keys { consumer.ordered_by(|_| Some("key")) } else { consumer }.start().unwrap();
         queue.until(|queue| queue.acked() == 100).await.unwrap();
-        let warnings = ["forward `set_prefetch`", "forward `set_in_use`"].map(|fix| logs.count(fix));
+        let warnings =
+            ["not implement `set_prefetch`", "not implement `set_in_use`"].map(|text| logs.count(text));
         // Without keys, no message waits.
         assert_eq!(
             warnings,

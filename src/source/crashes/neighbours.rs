@@ -78,7 +78,7 @@ fn end_request(group: &Group, number: u64) {
 
 /// Returns the reason why a member waits for the suspect of this queue.
 pub(crate) fn explain_suspect_of(queue: &str) -> String {
-    format!("a possible poison message in the queue {queue:?} must run alone")
+    format!("a possible poison message in the queue {queue:?} is isolated and must run alone")
 }
 
 /// The membership of one consumer or stream. Dropping it leaves the group.

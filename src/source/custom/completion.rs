@@ -75,7 +75,7 @@ impl Settlements {
         for error in errors.iter().filter(|error| error.kind() != ErrorKind::Stale) {
             limited_warn!(
                 self.warnings, self.clock.now(), target: LOG, queue = &*self.queue, error = %Escaped(Chain(error)),
-                "a settlement failed, so the message may be redelivered"
+                "a settlement (ack or nack) failed, so the message may be redelivered and handled again"
             );
         }
     }

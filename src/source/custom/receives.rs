@@ -158,7 +158,7 @@ impl Receives {
             let queue = self.source.queue_name();
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
-                "the source could not receive messages"
+                "a pending `receive` call failed while the source was pausing or shutting down"
             );
         }
         state.arrived.drain(..).filter_map(|(_, id)| self.take_receipt(id)).collect()
@@ -170,8 +170,8 @@ impl Receives {
         if calls > 0 && !self.lock().abort.is_cancelled() {
             tracing::info!(
                 target: LOG, queue = self.source.queue_name(), calls,
-                "dropping pending `receive` calls; any message that the server has reserved for them stays \
-                 in flight"
+                "dropping pending `receive` calls; messages that the broker has already reserved for them \
+                 may be redelivered late"
             );
         }
         self.lock().abort.cancel();
