@@ -224,10 +224,16 @@ fn check_content_type(message: &Message, expected: &str) -> Result<(), BoxError>
         |text: &str| text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     match message.content_type() {
         None if message.is_tombstone() => Ok(()),
-        None => Err(format!("the message has no content type, expected `{expected}`").into()),
-        Some(found) if without_parameters(found) != without_parameters(expected) => {
-            Err(format!("the content type is `{found}`, expected `{expected}`").into())
-        }
+        None => Err(format!(
+            "the message has no content type, expected `{expected}`; set it in the producer, or remove the \
+             `ContentType` codec"
+        )
+        .into()),
+        Some(found) if without_parameters(found) != without_parameters(expected) => Err(format!(
+            "the content type is `{found}`, expected `{expected}`; correct the producer, or the \
+             `ContentType` codec"
+        )
+        .into()),
         Some(_) => Ok(()),
     }
 }

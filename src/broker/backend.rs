@@ -226,7 +226,14 @@ pub(crate) fn cannot_list() -> Error {
 }
 
 pub(crate) fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
-    let error = Error::new(ErrorKind::Unsupported, operation)
-        .with_message("see `docs/brokers.md` for the brokers that support it");
-    Box::pin(ready(Err(error)))
+    let fix = match operation {
+        "publish after a delay" => {
+            "publish without a delay, or choose a broker that supports delays (see `docs/brokers.md`)"
+        }
+        "publish to an exchange" => {
+            "publish directly to a queue, or choose a broker that supports exchanges (see `docs/brokers.md`)"
+        }
+        _ => "choose a broker that supports this operation (see `docs/brokers.md`)",
+    };
+    Box::pin(ready(Err(Error::new(ErrorKind::Unsupported, operation).with_message(fix))))
 }

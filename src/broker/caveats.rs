@@ -72,8 +72,8 @@ impl Broker {
         let Ok(Some(backend)) = self.builtin("find queue") else { return Vec::new() };
         let caveat = |setting| {
             format!(
-                "queue \"{queue}\" has `{setting}`, so the broker will remove copied messages that are not \
-                 consumed in time; start the consumers first"
+                "queue \"{queue}\" has `{setting}`, so the messages that you send there will expire unless \
+                 they are consumed in time; start its consumers first"
             )
         };
         match backend.find_limits(queue, options).await {
@@ -81,8 +81,8 @@ impl Broker {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 vec![format!(
-                    "failed to check whether queue \"{queue}\" has a TTL that would remove the copied \
-                     messages: {}",
+                    "failed to check whether queue \"{queue}\" has a TTL, so the messages that you send \
+                     there might expire; start its consumers first (cause: {})",
                     Chain(&error)
                 )]
             }

@@ -33,7 +33,10 @@ impl Broker {
         }
         let body = encode(compression, message.body()).map_err(|error| {
             Error::new(ErrorKind::Other, "publish")
-                .with_message(format!("cannot compress the body as `{}`", compression.name()))
+                .with_message(format!(
+                    "failed to compress the body as `{}`, so the message was not published",
+                    compression.name()
+                ))
                 .with_source(error)
         })?;
         let stored = match self.system() {

@@ -42,8 +42,8 @@ impl Broker {
         let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
         published.await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
-                "no queue is bound to exchange {exchange:?} for the routing key {key:?}; add one with \
-                 `bind`, or use `broadcast_to` if the message may be dropped"
+                "no queue is bound to exchange {exchange:?} for the routing key {key:?}; bind a queue with \
+                 `bind`, or use `broadcast_to`, which drops unroutable messages"
             )),
             _ => error,
         })

@@ -64,7 +64,7 @@ impl Threatened {
             }
             (Limit::Expires, true, false) => "delete the dead-letter queue with its messages",
             (Limit::Expires, false, _) => "delete the wait queues with their retries and delayed messages",
-            (Limit::MessageTtl, true, false) => "delete older dead letters",
+            (Limit::MessageTtl, true, false) => "delete dead letters after that time",
             (_, true, false) => "delete the oldest dead letters beyond that limit",
             (_, true, true) => "delete dead letters beyond that limit, and end delays early",
             (_, false, _) => "deliver retries and delayed messages too early",

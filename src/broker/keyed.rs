@@ -117,8 +117,8 @@ fn check(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32
     let text = match u32::try_from(max_per_key) {
         _ if is_dead_letter_queue(queue) => {
             format!(
-                "{queue:?} is a dead-letter queue, which cannot be keyed because a redrive would miss \
-                 messages; use the name of the original queue"
+                "{queue:?} is a dead-letter queue, which cannot be keyed; use the name of the original \
+                 queue"
             )
         }
         Ok(limit @ 1..=HIGHEST_LIMIT) => return Ok(limit),

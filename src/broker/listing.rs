@@ -122,7 +122,7 @@ impl Broker {
             tracing::warn!(
                 target: "windlass::overview", error = %Escaped(Chain(&error)),
                 "failed to query the management API, so the counts of delayed and in-flight messages are \
-                 unknown"
+                 unknown; check the API's URL and credentials"
             );
             Vec::new()
         })

@@ -50,7 +50,9 @@ impl<'a> Visitor<'a> {
 
     /// Takes a message. Ignores it if no more are [wanted](Self::wanted).
     pub fn visit(&mut self, message: Message) {
-        self.visit_at(message, Key::Fixed("the broker cannot change this message in place"));
+        let reason = "windlass can only list such messages on this broker; use the broker's own tools to \
+                      change or delete them";
+        self.visit_at(message, Key::Fixed(reason));
     }
 
     /// Takes a message with the key by which it can be changed.

@@ -83,11 +83,13 @@ impl Broker {
 fn check(name: &str, calls: u32, period: Duration) -> Result<()> {
     let text = if !(1..=LONGEST_NAME).contains(&name.len()) || name.contains('\0') {
         format!(
-            "the name is empty, too long, or contains a NUL character; use 1 to {LONGEST_NAME} bytes of text"
+            "the limit's name is empty, too long, or contains a NUL character; use 1 to {LONGEST_NAME} bytes \
+             of text"
         )
     } else if calls == 0 || period.is_zero() {
         format!(
-            "limit {name:?} allows {calls} calls in {period:?}; use at least 1 call, and a period such as 1 s"
+            "limit {name:?} has an invalid rate of {calls} calls in {period:?}; use at least 1 call, and a \
+             period greater than 0"
         )
     } else {
         return Ok(());

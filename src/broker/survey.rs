@@ -198,12 +198,13 @@ impl fmt::Display for Remark {
             Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
-                "this consumer group has never read the queue; if the queue has consumers, specify their \
-                 group",
+                "this consumer group has never read the queue, so these counts may not apply to your \
+                 consumers; specify their group",
             ),
             Self::NewGroup(others) => write!(
                 f,
-                "this consumer group has never read the queue; specify the group that its consumers use: {}",
+                "this consumer group has never read the queue, so these counts may not apply to your \
+                 consumers; specify the group that the consumers use: {}",
                 others.join(", ")
             ),
             Self::Exhausted(count) => write!(
@@ -216,7 +217,7 @@ impl fmt::Display for Remark {
                  interrupted, run `windlass convert` again",
             ),
             Self::NoStart => f.write_str(
-                "this consumer group has no committed offset, so with `auto.offset.reset=latest` it will \
+                "this consumer group has no committed offset and uses `auto.offset.reset=latest`, so it will \
                  skip all records published before its first consumer starts",
             ),
         }

@@ -106,8 +106,11 @@ impl Format {
             #[allow(unreachable_patterns)] // with all three features
             _ => {
                 let (name, feature) = (self.name(), if self == Self::Deflate { "gzip" } else { self.name() });
-                Err(format!("the body is compressed as `{name}`; enable the `{feature}` feature of windlass")
-                    .into())
+                Err(format!(
+                    "the body is compressed as `{name}`, which this build does not support; enable the \
+                     `{feature}` feature of windlass"
+                )
+                .into())
             }
         }
     }
@@ -179,8 +182,10 @@ fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Option<Result<Vec<u
     let format = formats.next()?;
     if let Some(second) = formats.next() {
         let (first, second) = (format.name(), second.name());
-        let text =
-            format!("the body is compressed as `{first}` and again as `{second}`; compress it only once");
+        let text = format!(
+            "the body is compressed as `{first}` and again as `{second}`; change the producer to compress it \
+             only once"
+        );
         return Some(Err(text.into()));
     }
     // SQS takes only text, so its producers send compressed bytes in Base64.
@@ -214,7 +219,10 @@ pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
                  producer"
             )
         } else {
-            format!("the decompressed body still appears to be compressed as `{name}`; compress it only once")
+            format!(
+                "the decompressed body still appears to be compressed as `{name}`; change the producer to \
+                 compress it only once"
+            )
         });
     }
     if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[' | b'"', 0, ..]) {

@@ -47,7 +47,8 @@ fn suggest_codec(message: &Message, error: BoxError, payload: TypeId) -> BoxErro
         format!("{error}; for plain text, use `with_codec` and `windlass::codec::Text`").into()
     } else if payload == TypeId::of::<Vec<u8>>() || payload == TypeId::of::<Bytes>() {
         format!(
-            "{error}; for plain bytes, use `with_codec` and `windlass::codec::Raw`, and take `bytes::Bytes`"
+            "{error}; for plain bytes, use `with_codec` and `windlass::codec::Raw`, with `bytes::Bytes` as \
+             the payload type"
         )
         .into()
     } else {
@@ -111,7 +112,7 @@ fn explain(
     find_field: fn(&[u8]) -> Option<Path>,
 ) -> BoxError {
     if message.is_tombstone() {
-        return "the record is a tombstone; change the handler to take an `Option`".into();
+        return "the record is a tombstone (it has no value); change the handler to take an `Option`".into();
     }
     if let Some(hint) = compression::hint(message, json) {
         return format!("invalid JSON: {hint}").into();

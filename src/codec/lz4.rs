@@ -88,7 +88,11 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
         let message = self.codec.encode(payload)?;
         if let Some(label) = compression(&message) {
-            return Err(format!("the body is already compressed as `{label}`").into());
+            return Err(format!(
+                "the body is already compressed as `{label}` by the inner codec; remove the outer `Lz4` \
+                 codec"
+            )
+            .into());
         }
         check_size(message.body().len(), self.max_bytes)?;
         if !self.always && message.body().len() <= self.compress_above {
@@ -124,9 +128,11 @@ fn compression(message: &Message) -> Option<&str> {
 
 fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
     if bytes > max {
-        return Err(
-            format!("the body has {bytes} bytes, which exceeds the limit of {max} (`max_bytes`)").into()
-        );
+        return Err(format!(
+            "the body has {bytes} bytes, which exceeds the limit of {max}; send smaller messages, or raise \
+             the codec's `max_bytes`"
+        )
+        .into());
     }
     Ok(())
 }
@@ -147,8 +153,9 @@ pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<V
 
 /// Checks the length in the body before allocating memory.
 fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
-    let (length, block) =
-        body.split_first_chunk::<4>().ok_or("the lz4 body is too short to contain its length prefix")?;
+    let (length, block) = body
+        .split_first_chunk::<4>()
+        .ok_or("the lz4 body is too short to contain its length prefix; check the producer")?;
     let length = usize::try_from(u32::from_le_bytes(*length))?;
     if length > block.len().saturating_mul(MAX_RATIO) {
         return Err(format!(
@@ -163,7 +170,11 @@ fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> 
     let written =
         decompress_into(block, &mut plain).map_err(|error| format!("invalid lz4 block: {error}"))?;
     if written != length {
-        return Err(format!("the lz4 body contains {written} bytes, expected {length}").into());
+        return Err(format!(
+            "the lz4 body decompresses to {written} bytes, but its length prefix says {length}; check the \
+             producer"
+        )
+        .into());
     }
     Ok(plain)
 }

@@ -51,8 +51,8 @@ pub(super) fn tombstone() -> Message {
 pub(super) fn refuse_tombstone(message: &Message) -> Result<(), BoxError> {
     if message.is_tombstone() {
         return Err(
-            "the record is a tombstone; wrap the codec in `Optional`, and change the handler to take an \
-             `Option`"
+            "the record is a tombstone (it has no value); wrap the codec in `Optional`, and change the \
+             handler to take an `Option`"
                 .into(),
         );
     }

@@ -34,7 +34,7 @@ impl Codec<String> for Text {
     fn decode(&self, message: &Message) -> Result<String, BoxError> {
         refuse_tombstone(message)?;
         String::from_utf8(plain_body(message)?.into_owned()).map_err(|error| {
-            format!("the body is not text: {error}; for bytes, use `windlass::codec::Raw`").into()
+            format!("the body is not text: {error}; for binary data, use `windlass::codec::Raw`").into()
         })
     }
 }

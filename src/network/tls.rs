@@ -58,9 +58,7 @@ pub(super) fn client_config(
     let mut roots = match verify {
         // A public authority signs a certificate for each owner of a domain.
         Verify::Ca if own.is_empty() => {
-            return Err(invalid(
-                "verifying only the CA (`tls_verify=ca`) requires its certificate; set `tls_ca_file`",
-            ));
+            return Err(invalid("`tls_verify=ca` requires a CA certificate; set `tls_ca_file`"));
         }
         Verify::Full if own.is_empty() || trust == Trust::FileAndSystem => SYSTEM.clone(),
         _ => RootCertStore::empty(),
@@ -70,7 +68,12 @@ pub(super) fn client_config(
     let provider = rustls::crypto::ring::default_provider();
     let verifier =
         Verifier { roots, pinned: own, verify, algorithms: provider.signature_verification_algorithms };
-    let unusable = |error| invalid("the certificates cannot be used").with_source(error);
+    let unusable = |error| {
+        invalid(
+            "failed to set up TLS; check that the client certificate is valid and matches its private key",
+        )
+        .with_source(error)
+    };
     let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(versions);
     let config = config.map_err(unusable)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     match identity {

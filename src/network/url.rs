@@ -69,7 +69,9 @@ impl Clarity {
         if self == Self::Clear {
             return error;
         }
-        let text = format!("the details are hidden, because they may quote the password; {ENCODE}");
+        let text = format!(
+            "the details are hidden, because the URL is ambiguous and they may quote the password; {ENCODE}"
+        );
         Error::new(error.kind(), error.operation()).with_transient(error.is_transient()).with_message(text)
     }
 }
@@ -266,7 +268,7 @@ fn decode(part: &str, text: &str) -> Result<String> {
 
 /// Returns the error for the value of a parameter. `expected` completes "must be".
 pub(crate) fn wrong_value(name: &str, expected: &str) -> Error {
-    invalid(format!("must be {expected}")).with_context("parameter", name)
+    invalid(format!("the value must be {expected}")).with_context("parameter", name)
 }
 
 pub(crate) fn invalid(text: impl Into<String>) -> Error {

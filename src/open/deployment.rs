@@ -72,8 +72,8 @@ async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Re
     };
     let deployment = deployment.in_vhost(vhost).map_err(|own| {
         invalid(format!(
-            "the deployment uses the virtual host {own:?}, but the URL uses {vhost:?}; use the same one in \
-             both"
+            "the `Deployment` uses the virtual host {own:?}, but the URL uses {vhost:?}; use the same \
+             virtual host in both"
         ))
     })?;
     deployment.check("open")?;

@@ -7,24 +7,29 @@ use crate::network::url::{Host, split_scheme};
 const ADDRESS: &str = "the address must start with the broker's scheme, as in `amqp://host:port`, \
                        `postgres://host:port`, `redis://host:port`, `kafka://host:port` or \
                        `nats://host:port`";
-const EVENT_HUBS: &str = "this is an Event Hubs or Service Bus connection string; for Event Hubs, write \
+const EVENT_HUBS: &str = "this is an Azure connection string, not a URL; for Event Hubs, write \
                           `kafka://$ConnectionString@host:9093?tls=true&group=name` with the host from its \
                           `Endpoint`, and set `password` to the whole string; Service Bus is not supported";
 const KAFKA_LIST: &str = "the scheme must appear only once in a list of Kafka brokers; write \
                           `kafka://host-1:port,host-2:port?group=name`";
-const KAFKA_PLAIN: &str = "for a Kafka listener without TLS, write `kafka://host-1:port,host-2:port?group=name`, with \
-    `user:password@` before the hosts if it needs a login";
-const KAFKA_SASL: &str = "for a Kafka listener with SASL and TLS, write \
-    `kafka://user:password@host-1:port,host-2:port?tls=true&group=name`, and add `sasl.mechanism` unless it is `PLAIN`";
-const KAFKA_TLS: &str = "for a Kafka listener with TLS, write `kafka://host-1:port,host-2:port?tls=true&group=name`; for \
-    a client certificate, add `tls_ca_file`, `tls_certificate_file` and `tls_key_file`";
-const POSTGRES: &str = "this is a connection string of `name=value` pairs; for PostgreSQL, write \
-    `postgres://user:password@host:port/database?sslmode=require`, and percent-encode the password";
+const KAFKA_PLAIN: &str = "this is a Kafka listener address, not a windlass URL; write \
+                           `kafka://host-1:port,host-2:port?group=name`; to log in, add `user:password@` \
+                           before the hosts";
+const KAFKA_SASL: &str = "this is a Kafka listener address, not a windlass URL; for SASL with TLS, write \
+                          `kafka://user:password@host-1:port,host-2:port?tls=true&group=name`, and set \
+                          `sasl.mechanism` (default: `PLAIN`)";
+const KAFKA_TLS: &str = "this is a Kafka listener address, not a windlass URL; write \
+                         `kafka://host-1:port,host-2:port?tls=true&group=name`; for a client certificate, \
+                         add `tls_ca_file`, `tls_certificate_file` and `tls_key_file`";
+const POSTGRES: &str = "this is a connection string of `name=value` pairs, not a URL; for PostgreSQL, write \
+                        `postgres://user:password@host:port/database?sslmode=require`, and percent-encode \
+                        the password";
 const POSTGRES_SCHEME: &str = "this PostgreSQL URL uses another client's scheme; start it with `postgres://`";
-const REDIS: &str = "this is a connection string for StackExchange.Redis; write `rediss://:password@host:port`, or \
-    `redis://` if it lacks `ssl=True`, and percent-encode the password";
-const SQS: &str = "this names an SQS queue; open `sqs://region`, such as `sqs://us-east-1`, and use the queue's URL or \
-    ARN as the queue name";
+const REDIS: &str = "this is a connection string for StackExchange.Redis, not a URL; write \
+                     `rediss://:password@host:port` (`redis://` without TLS), and percent-encode the \
+                     password";
+const SQS: &str = "this is the address of an SQS queue, not a broker URL; open `sqs://region`, such as \
+                   `sqs://us-east-1`, and use the queue's URL or ARN as the queue name";
 
 /// Returns the advice for a text whose scheme has no driver.
 pub(super) fn advise(text: &str) -> Option<&'static str> {

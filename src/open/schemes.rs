@@ -91,8 +91,8 @@ pub(super) fn find_registered(scheme: &str) -> Result<Connect> {
     let registered = registered();
     registered.get(scheme).cloned().ok_or_else(|| {
         let mut text =
-            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `sqlite://`, `redis://`, \
-                        `bullmq://`, `kafka://`, `nats://` or `sqs:`"
+            "unknown URL scheme; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `sqlite://`, \
+             `redis://`, `bullmq://`, `kafka://`, `nats://` or `sqs:`"
                 .to_owned();
         if !registered.is_empty() {
             let schemes: Vec<_> = registered.keys().map(|scheme| format!("`{scheme}://`")).collect();

@@ -85,7 +85,7 @@ async fn any_other_text_gets_the_list_of_schemes() {
         ["", "s3cr3t", "r00t:s3cr3t", "https://host/orders", "ftp://r00t:s3cr3t@host:21", "arn:aws:sns:a:1:b"]
     {
         let error = refusal(Settings::new(text)).await;
-        assert!(error.contains("unknown URL; use `memory:`"), "{text}: {error}");
+        assert!(error.contains("unknown URL scheme; use `memory:`"), "{text}: {error}");
     }
 }
 

@@ -93,8 +93,8 @@ impl fmt::Display for Hindrance {
             Self::Rival { limit, interval, .. } => write!(
                 f,
                 "another client uses the shared limit {limit:?} at a higher rate (one call every \
-                 {interval:.1?}) and takes all of its calls; set the same rate everywhere, or use a \
-                 different limit name"
+                 {interval:.1?}), which leaves no capacity for this process; set the same rate everywhere, \
+                 or use a different limit name"
             ),
         }
     }

@@ -10,12 +10,19 @@ pub(super) const MIN_ROOM: usize = 16 * 1024;
 /// Returns an empty buffer. Pages that are never written cost no memory.
 pub(super) fn buffer(room: usize) -> Result<Vec<u8>, BoxError> {
     let mut buffer = Vec::new();
-    buffer
-        .try_reserve_exact(room)
-        .map_err(|_| format!("failed to allocate {room} bytes to decompress the body; lower `max_bytes`"))?;
+    buffer.try_reserve_exact(room).map_err(|_| {
+        format!(
+            "failed to allocate {room} bytes to decompress the body; give the process more memory, or lower \
+             `max_bytes`"
+        )
+    })?;
     Ok(buffer)
 }
 
 pub(super) fn too_large(max_bytes: usize) -> BoxError {
-    format!("the decompressed body exceeds the limit of {max_bytes} bytes (`max_bytes`)").into()
+    format!(
+        "the decompressed body exceeds the limit of {max_bytes} bytes; send smaller messages, or raise \
+         `max_bytes` with the `Decompress` or `Lz4` codec"
+    )
+    .into()
 }

@@ -14,7 +14,9 @@ const MAX_RATIO: usize = 1_032;
 pub(super) fn decompress_gzip(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
     if !body.starts_with(GZIP_MAGIC) && !has_zlib_header(body) {
         return Err(
-            "the content encoding is `gzip`, but the body is not gzip; correct it in the producer".into()
+            "the content encoding is `gzip`, but the body is not gzip; correct the content encoding in the \
+             producer"
+                .into(),
         );
     }
     decompress_deflate(body, max_bytes)
@@ -55,7 +57,7 @@ fn check_stated_size(body: &[u8], max_bytes: usize) -> Result<(), BoxError> {
     let stated = body.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
     // A body that is cut off ends with any number. The decoder reports that, unless the number could be true.
     if stated > max_bytes && stated <= body.len().saturating_mul(MAX_RATIO) {
-        return Err(format!("{}, or the body is truncated", bounded::too_large(max_bytes)).into());
+        return Err(format!("the gzip body is truncated, or {}", bounded::too_large(max_bytes)).into());
     }
     Ok(())
 }

@@ -298,7 +298,7 @@ pub(super) fn to_json(frame: &Frame<'_>, types: &Types) -> Result<String, BoxErr
 }
 
 fn unreadable(frame: &Frame<'_>, mismatch: &Mismatch) -> BoxError {
-    format!("invalid Avro for schema {}: {mismatch}", frame.id).into()
+    format!("failed to decode Avro with schema {}: {mismatch}", frame.id).into()
 }
 
 /// Returns the full name of the value, if it is a record.
@@ -312,8 +312,9 @@ fn name_of<'a>(types: &'a Types, mut payload: &[u8]) -> Result<Option<&'a str>, 
 }
 
 fn read_tombstone<T: DeserializeOwned>() -> Result<T, BoxError> {
-    T::deserialize(UnitDeserializer::<Mismatch>::new())
-        .map_err(|_| "the record is a tombstone; change the handler to take an `Option`".into())
+    T::deserialize(UnitDeserializer::<Mismatch>::new()).map_err(|_| {
+        "the record is a tombstone (it has no value); change the handler to take an `Option`".into()
+    })
 }
 
 impl fmt::Debug for ConfluentAvro {

@@ -139,7 +139,8 @@ impl<S> State<S> {
                 if self.down_since.is_none() {
                     tracing::warn!(
                         target: LOG, error = %Escaped(Chain(&error)),
-                        "the schema registry is unavailable, so records with a new schema are postponed"
+                        "the schema registry is unavailable, so records with a new schema are postponed \
+                         until the registry is available again"
                     );
                 }
                 let lasted = now.saturating_duration_since(*self.down_since.get_or_insert(now));

@@ -79,15 +79,17 @@ impl Client {
         let invalid = |text: &str| Error::new(ErrorKind::Invalid, OPERATION).with_message(text);
         let url = registry.url.clone().ok_or_else(|| {
             invalid(
-                "the URL is invalid; write `https://[user:password@]host[:port][/path]`, \
-                 and percent-encode special characters in the password",
+                "the URL is invalid; write `https://host:8081` or `https://user:password@host`, and \
+                 percent-encode special characters in the password",
             )
         })?;
         if registry.timeout.is_zero() {
             return Err(invalid("`timeout` must be greater than 0"));
         }
         if registry.context.as_ref().is_some_and(|name| name.contains(':')) {
-            return Err(invalid("`context` contains a colon; pass only its name, such as `.staging`"));
+            return Err(invalid(
+                "`context` contains a colon; pass only the context's name, such as `.staging`",
+            ));
         }
         let context =
             registry.context.as_ref().map(|name| format!(":.{}:", name.strip_prefix('.').unwrap_or(name)));
@@ -126,7 +128,7 @@ impl Client {
             // route for numbers works, the URL is right, and the record must not be postponed forever.
             Err(error) if matches!(id, SchemaId::Guid(_)) && is_wrong_url(&error) => {
                 let probe = self.get(SchemaId::Number(i32::MAX.unsigned_abs()), context).await;
-                let text = "the record names its schema by a GUID, which the registry does not support; \
+                let text = "the record identifies its schema by a GUID, which the registry does not support; \
                             check that the producer uses this registry";
                 Err(probe.err().filter(is_outage).unwrap_or_else(|| self.error(ErrorKind::NotFound, text)))
             }
@@ -213,7 +215,7 @@ impl Client {
         S::parse(&stored.schema, &references.texts).map_err(|reason| {
             self.error(
                 ErrorKind::Invalid,
-                format!("the schema cannot be used: {reason}; register a corrected one"),
+                format!("the schema cannot be used: {reason}; register a corrected schema"),
             )
         })
     }
@@ -236,7 +238,8 @@ impl Client {
             // Old records still need a version that has been deleted softly.
             url.set_query(Some("deleted=true"));
             let missing = format!(
-                "the schema refers to version {version} of {subject:?}, which does not exist; restore it"
+                "the schema refers to version {version} of {subject:?}, which does not exist; restore that \
+                 version in the registry"
             );
             let stored: Stored = self.send(self.http.get(url), &missing).await?;
             found.bytes += stored.schema.len();

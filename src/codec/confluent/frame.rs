@@ -29,7 +29,7 @@ impl<'a> Frame<'a> {
         let key = key.ok_or("the record has no key; check that its producer sets one")?;
         let frame = Self::split(message, "key", key.into(), KEY_HEADER)?;
         SchemaId::of_key(message).ok_or(
-            "the key has no schema id, and may be a plain number; check the producer's key serializer",
+            "the key looks like a plain number, with no schema id; check the producer's key serializer",
         )?;
         Ok(frame)
     }

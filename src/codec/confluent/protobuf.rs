@@ -97,7 +97,9 @@ impl ConfluentProtobuf {
             Record::read(message).map_err(frame::invalid)?;
         let reason = match meaning(&*self.cache.fetch(id).await?, &indexes) {
             Ok(Some(name)) => return Ok(Some(name.into())),
-            Ok(None) => format!("no message type has the indexes {indexes:?}; check the producer"),
+            Ok(None) => format!(
+                "no message type matches the record's message indexes {indexes:?}; check the producer"
+            ),
             Err(reason) => reason,
         };
         Err(frame::invalid(format!("in schema {id}, {reason}").into()))
@@ -138,7 +140,7 @@ impl ConfluentProtobuf {
         let found = match meaning(outline, indexes).map_err(|reason| format!("in schema {id}, {reason}"))? {
             Some(found) if found == &**name => return parse(&frame.payload()[*start..]),
             Some(found) => format!("`{found}`"),
-            None => format!("an unknown message {indexes:?}"),
+            None => format!("an unknown message type (indexes {indexes:?})"),
         };
         Err(format!(
             "the record contains {found} from schema {id}, expected `{name}`; check the name in \
@@ -161,8 +163,8 @@ fn meaning<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str
     let mut names = outline.names_at(indexes);
     match (names.next(), names.next()) {
         (Some(first), Some(second)) => Err(format!(
-            "the message indexes {indexes:?} can mean `{first}` or `{second}`, because only some clients count a map \
-             as a nested message; declare the message at the top level"
+            "the message indexes {indexes:?} can mean `{first}` or `{second}`, because clients number nested \
+             message types differently; declare the message type at the top level of the `.proto` file"
         )),
         (name, _) => Ok(name),
     }
@@ -214,7 +216,8 @@ impl<'a> Record<'a> {
     fn new(frame: Frame<'a>) -> Result<Self, BoxError> {
         let mut rest = frame.header_rest.unwrap_or(frame.payload());
         let indexes = read_indexes(&mut rest).ok_or(
-            "the message indexes after the schema id are invalid; check that the producer writes Protobuf",
+            "the message indexes after the schema id are invalid; check that the producer uses Confluent's \
+             Protobuf serializer",
         )?;
         let start = if frame.header_rest.is_some() { 0 } else { frame.payload().len() - rest.len() };
         Ok(Self { frame, indexes, start })

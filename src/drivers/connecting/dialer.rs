@@ -25,7 +25,16 @@ macro_rules! log_events {
             $crate::connection::ConnectionEvent::Connected { .. } | $crate::connection::ConnectionEvent::Unblocked => {
                 tracing::info!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event));
             }
-            _ => tracing::warn!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event)),
+            $crate::connection::ConnectionEvent::Lost { .. } => tracing::warn!(
+                target: $target, purpose,
+                "{}: {event}; windlass will reconnect automatically",
+                $broker, event = $crate::error::Escaped(&event)
+            ),
+            $crate::connection::ConnectionEvent::Blocked { .. } => tracing::warn!(
+                target: $target, purpose,
+                "{}: {event}; publishes will wait or time out; check the broker's memory and disk alarms",
+                $broker, event = $crate::error::Escaped(&event)
+            ),
         }
     };
 }
@@ -145,7 +154,9 @@ impl Dialer {
 
 /// Returns one error with the reason of each host.
 pub(crate) fn combine(errors: &[(&Address, Error)]) -> Error {
-    let Some((_, first)) = errors.first() else { return invalid("no host is set; specify at least one") };
+    let Some((_, first)) = errors.first() else {
+        return invalid("no host is set; add one to the URL, or use the setting `host`");
+    };
     let explain = |(host, error): &(&Address, Error)| match (error.source(), error.message()) {
         (Some(cause), Some(text)) => format!("{host}: {}; {text}", Chain(cause)),
         (Some(cause), None) => format!("{host}: {}", Chain(cause)),

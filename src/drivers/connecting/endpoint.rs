@@ -97,8 +97,10 @@ impl Endpoint {
             return Ok(Credentials { user, password: of_file.or_else(|| self.url.password.clone()) });
         };
         let login = within(&SystemClock, CREDENTIALS_LIMIT, credentials()).await.ok_or_else(|| {
-            Error::new(ErrorKind::Timeout, "connect")
-                .with_message("the credentials function did not return within 10 s")
+            Error::new(ErrorKind::Timeout, "connect").with_message(
+                "the function that supplies the credentials did not return within 10 s; check the service \
+                 from which it fetches them",
+            )
         })??;
         Ok(Credentials { user: login.user.or(user), ..login })
     }

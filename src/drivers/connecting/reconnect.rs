@@ -82,7 +82,7 @@ impl<L: Link> Reconnecting<L> {
             Some(result) => result.map_err(|error| self.dialer.reconsider(error)),
             None if matches!(*self.lock(), State::Closed) => Err(Error::new(ErrorKind::Closed, "connect")),
             None => Err(Error::new(ErrorKind::Other, "connect")
-                .with_message("the connection task panicked or was cancelled")),
+                .with_message("the background task that connects to the broker panicked or was cancelled")),
         }
     }
 

@@ -105,7 +105,10 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
         let valid = Vec::from_iter(valid.map(|((token, _), action)| (token.clone(), action.clone())));
         let mut results =
             if valid.is_empty() { Vec::new() } else { self.inner.settle(&valid).await? }.into_iter();
-        let stale = || Error::new(ErrorKind::Stale, "settle").with_message("the exclusive queue was lost");
+        let stale = || {
+            Error::new(ErrorKind::Stale, "settle")
+                .with_message("the exclusive queue was deleted or its lease expired")
+        };
         let result = |term| if Some(term) == current { results.next() } else { Some(Err(stale())) };
         Ok(batch.iter().map(|((_, term), _)| *term).filter_map(result).collect())
     }

@@ -86,7 +86,8 @@ impl<R: Registry> Heartbeat<R> {
                 let queue = term.ownership.name();
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(&error),
-                    "failed to renew the lease on the exclusive queue; retrying"
+                    "failed to renew the lease on the exclusive queue, which will be deleted if the lease \
+                     expires; retrying"
                 );
             }
             has_failed = refreshed.is_err();
@@ -147,7 +148,7 @@ impl<R: Registry> Heartbeat<R> {
         let ownership = self.current().ownership;
         if !self.extend(ownership.operation(), registry.acquire(&ownership)).await.map_err(transient)? {
             let text = "this source lost its exclusive queue, and another queue now has the same name; the \
-                        source will resume when that queue is deleted";
+                        source receives no messages until that queue is deleted";
             let error = Error::new(ErrorKind::AlreadyClaimed, "receive").with_message(text);
             return Err(transient(error.with_context("queue", &ownership.queue)));
         }
@@ -173,8 +174,8 @@ impl<R: Registry> Heartbeat<R> {
         tracing::warn!(
             target: LOG,
             queue = ownership.name(),
-            "the exclusive queue was deleted or its lease expired, so this source has missed messages; if \
-             this process or its connection can stall for longer than the lease, raise `lease_ms`"
+            "the exclusive queue was deleted or its lease expired, so this source has missed messages; \
+             windlass is recreating the queue; to survive longer stalls or outages, raise `lease_ms`"
         );
         let ownership = Arc::new(Ownership { owner: random(), ..ownership.clone() });
         self.term

@@ -39,6 +39,6 @@ pub(crate) fn warn_of_revival(ownership: &Ownership) {
         target: LOG,
         queue = ownership.name(),
         "the lease on the exclusive queue expired after a stall or a clock jump, so this source may have \
-         missed messages; it still owns the queue; if this happens often, raise `lease_ms`"
+         missed messages, but is receiving again; to survive longer stalls, raise `lease_ms`"
     );
 }

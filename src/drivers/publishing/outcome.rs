@@ -31,12 +31,14 @@ pub(super) fn until<F: Future + Unpin>(end: Instant, mut work: F) -> impl Future
 }
 
 pub(super) fn not_answered() -> Error {
-    Error::new(ErrorKind::Unconfirmed, "publish")
-        .with_message("timed out waiting for the broker to confirm the message")
+    Error::new(ErrorKind::Unconfirmed, "publish").with_message(
+        "timed out waiting for the broker to confirm the message; it may have been stored, so publishing it \
+         again can create a duplicate",
+    )
 }
 
 pub(super) fn not_sent() -> Error {
-    let text = "the message was not sent before the timeout; the broker is not responding, or is not \
-                accepting messages";
+    let text = "the message was not sent before the timeout, so it is safe to publish it again; the broker \
+                is not responding, or is not accepting messages";
     Error::new(ErrorKind::Disconnected, "publish").with_message(text)
 }

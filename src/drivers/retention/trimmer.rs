@@ -92,9 +92,9 @@ impl Trimmer {
         if !is_dead_letter_queue(dead_letters) && !dead_letters.contains(".dlq@") {
             tracing::warn!(
                 target: LOG, queue = dead_letters,
-                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored for this queue, \
-                 because it may also hold other messages; use a dead-letter queue whose name ends with \
-                 `.dlq`",
+                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored for this queue, so \
+                 its dead letters are never deleted; these limits apply only to dead-letter queues whose \
+                 name ends with `.dlq`",
             );
             return Self::default();
         }
@@ -121,8 +121,8 @@ impl Trimmer {
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
             tracing::warn!(
                 target: LOG, error = %Escaped(&error),
-                "the background task that deletes old dead letters has failed; the next source for this \
-                 queue will delete the rest"
+                "the background task that deletes old dead letters has failed; the remaining ones will be \
+                 deleted when a consumer of the queue next runs"
             );
         }
     }
@@ -211,7 +211,8 @@ impl Report {
         };
         tracing::warn!(
             target: LOG, queue = self.queue,
-            "deleted dead letters: {causes}; to keep them, redrive them sooner or raise the limit",
+            "permanently deleted dead letters: {causes}; to avoid losing more, redrive them sooner or raise \
+             the limit",
             causes = Escaped(&causes),
         );
     }
@@ -220,7 +221,8 @@ impl Report {
         if is_due(&mut self.next_failure) {
             tracing::warn!(
                 target: LOG, queue = self.queue, error = %Escaped(Chain(error)),
-                "failed to delete the dead letters that exceed the retention limits; retrying"
+                "failed to delete the dead letters that exceed the retention limits, so the dead-letter \
+                 queue may keep growing; retrying"
             );
         }
     }

@@ -384,14 +384,17 @@ async fn a_damaged_record_is_read_or_invalid() {
     let body = record("avro types").body().clone();
     decode::<AllTypes>(&codec, &Message::new(body.clone())).await.unwrap();
     for end in 5..body.len() {
-        assert_invalid(Codec::<Skipped>::decode(&codec, &Message::new(body.slice(..end))), "invalid Avro");
+        assert_invalid(
+            Codec::<Skipped>::decode(&codec, &Message::new(body.slice(..end))),
+            "failed to decode Avro",
+        );
     }
     let changes = prop::collection::vec((5..body.len(), any::<u8>()), 1..4);
     proptest!(ProptestConfig { cases: 2_000, ..crate::support::seeded() }, |(changes in changes)| {
         let mut body = body.to_vec();
         changes.into_iter().for_each(|(position, byte)| body[position] = byte);
         if let Err(error) = Codec::<AllTypes>::decode(&codec, &Message::new(body)) {
-            prop_assert!(error.to_string().starts_with("invalid Avro for schema 3"));
+            prop_assert!(error.to_string().starts_with("failed to decode Avro with schema 3"));
         }
     });
 }

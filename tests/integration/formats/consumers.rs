@@ -104,7 +104,7 @@ async fn bad_bytes_are_dead_lettered_at_once_and_unknown_ids_hold_up_nothing() {
     let state = || (queue.acked(), queue.dead_letters().len(), queue.stats().delayed);
     until("each record is settled", || ready(state() == (1, 1, Some(1)))).await;
     let cause = DeadLetter::of(&queue.dead_letters()[0]).unwrap().cause.to_string();
-    assert!(cause.starts_with("validation:input: invalid Avro for schema 1: at `item`"), "{cause}");
+    assert!(cause.starts_with("validation:input: failed to decode Avro with schema 1: at `item`"), "{cause}");
     consumer.stop().await;
 }
 

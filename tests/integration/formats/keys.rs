@@ -45,7 +45,7 @@ async fn a_key_that_cannot_be_decoded_names_the_cause() {
         "the key does not start with a Confluent Schema Registry id",
     );
     let long = with_key(tombstone(), &Message::new(42_i64.to_be_bytes().to_vec()));
-    assert_invalid(codec.decode_key::<Item>(&long).await, "may be a plain number");
+    assert_invalid(codec.decode_key::<Item>(&long).await, "looks like a plain number");
     let unknown = with_key(tombstone(), &framed(77, b""));
     assert_fails(codec.decode_key::<Item>(&unknown).await, ErrorKind::NotFound, "schema 77");
 }

@@ -151,7 +151,10 @@ async fn missing_references_are_retried_and_circular_ones_end() {
     let id = server.state().add("own", refers_to("gone"));
     assert_fails(decode::<Item>(&codec, &framed(id, b"")).await, NotFound, "version 1 of \"gone\"");
     let id = server.state().add("circle", refers_to("circle"));
-    assert_invalid(decode::<Item>(&codec, &framed(id, b"")).await, "neither defined nor referenced");
+    assert_invalid(
+        decode::<Item>(&codec, &framed(id, b"")).await,
+        "not defined in the schema or in its references",
+    );
 }
 
 #[tokio::test]

@@ -80,7 +80,10 @@ async fn bad_indexes_and_other_formats_are_invalid() {
     for indexes in [&b""[..], b"\xfe\xff\xff\xff\x0f", b"\x01", b"\x02\x01", b"\x04\x00"] {
         assert_invalid(decode::<Item>(&codec, &framed(10, indexes)).await, "message indexes");
     }
-    assert_invalid(decode::<Item>(&codec, &framed(10, b"\x02\x7e")).await, "unknown message [63]");
+    assert_invalid(
+        decode::<Item>(&codec, &framed(10, b"\x02\x7e")).await,
+        "unknown message type (indexes [63])",
+    );
     assert_invalid(decode::<Item>(&codec, &framed(1, b"\x00")).await, "type AVRO, expected PROTOBUF");
     assert_invalid(
         decode::<Item>(&server.avro(), &record("shop.Order")).await,
@@ -129,5 +132,5 @@ async fn a_schema_in_base64_is_named_as_such() {
     let server = Server::start().await;
     let schema = serde_json::json!({ "schemaType": "PROTOBUF", "schema": "CgdhLnByb3RvIgMKAUE=" });
     let message = framed(server.state().add("own", schema), b"\0");
-    assert_invalid(decode::<Item>(&codec(&server, "A"), &message).await, "a descriptor in base64");
+    assert_invalid(decode::<Item>(&codec(&server, "A"), &message).await, "a Base64 descriptor");
 }

@@ -81,7 +81,7 @@ fn invalid_settings_are_refused_with_the_fix() {
         (valid().header("a b", "c"), "a `header` name"),
         (valid().header("a", "b\nc"), "the header `a` contains control characters"),
         (valid().header("Authorization", "a").bearer_token("b"), "remove one"),
-        (valid().context(":.staging:"), "pass only its name"),
+        (valid().context(":.staging:"), "pass only the context's name"),
         (valid().ca("ca.pem"), "the contents of the PEM files"),
         (valid().bearer_token("a\nb"), "control characters"),
     ] {

@@ -114,7 +114,7 @@ async fn the_cli_shows_why_a_record_is_not_decoded_and_no_password() {
     let server = Server::start().await;
     let orders = Orders::with(framed(1, b"\x7e")).await;
     let line = format!("dlq peek orders --registry-url {}", server.url);
-    assert_shows(&orders.cli(&line, &[]).await, "invalid Avro for schema 1: at `item`");
+    assert_shows(&orders.cli(&line, &[]).await, "failed to decode Avro with schema 1: at `item`");
     server.state().reply = Some(failure(500, "s3cr3t"));
     for (output, part) in [
         (orders.cli(&line, &[("WINDLASS_REGISTRY_HEADERS", "X-Key: s3cr3t")]).await, "replied 500"),

@@ -25,5 +25,5 @@ async fn a_small_body_cannot_grow_without_a_limit() {
         json!({ "type": "record", "name": "R", "fields": [{ "name": "a".repeat(2_000), "type": "null" }] });
     let id = server.add("own", &json!({ "type": "array", "items": item }));
     let viewer = RecordViewer::new(&server.registry()).unwrap();
-    assert_invalid(viewer.body(&framed(id, b"\xfe\x7f\0")).await, "the JSON exceeds");
+    assert_invalid(viewer.body(&framed(id, b"\xfe\x7f\0")).await, "bytes when converted to JSON");
 }

@@ -28,8 +28,8 @@ impl ConversionBudget {
             return Ok(());
         }
         Err(Mismatch::new(format_args!(
-            "converting the decimals, dates and times needs more than {MAX_MIB} MiB; read them into a plain struct, \
-             as bytes and integers"
+            "converting the record's decimals, dates and times needs more than {MAX_MIB} MiB of memory; in \
+             the Rust type, use a plain struct with bytes for decimals, and integers for dates and times"
         )))
     }
 }

@@ -22,7 +22,8 @@ impl Decimal {
     pub(super) fn from_bytes(bytes: &[u8], scale: i64) -> Result<Self, Mismatch> {
         if bytes.len() > MAX_BYTES || scale.unsigned_abs() > MAX_SCALE {
             return Err(Mismatch::new(format_args!(
-                "a decimal has more than {MAX_BYTES} bytes, or a scale beyond {MAX_SCALE}; read it as bytes"
+                "a decimal has more than {MAX_BYTES} bytes, or a scale beyond {MAX_SCALE}; use a `Vec<u8>` \
+                 for this field"
             )));
         }
         Ok(Self { unscaled: BigInt::from_signed_bytes_be(bytes), scale })

@@ -86,8 +86,8 @@ impl<'a> Decoder<'a> {
             return mismatch;
         }
         Mismatch::new(format_args!(
-            "{mismatch}; inside an untagged enum, dates and times must be either all numbers or all text, \
-             and so must decimals"
+            "{mismatch}; inside an untagged enum, use either numbers or text for all date and time fields, \
+             without mixing them; the same applies to decimals"
         ))
     }
 
@@ -236,8 +236,8 @@ fn check_count(fields: usize) -> Result<()> {
         return Ok(());
     }
     Err(Mismatch::new(format_args!(
-        "more than {MAX_FIELDS} fields inside `flatten` or a tagged enum need a type conversion; use a plain \
-         struct"
+        "the Rust type has more than {MAX_FIELDS} decimal, date or similar fields inside `#[serde(flatten)]` \
+         or a tagged enum, which is not supported; move these fields into a plain struct"
     )))
 }
 

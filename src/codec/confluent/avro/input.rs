@@ -30,8 +30,12 @@ pub(super) struct Input<'a> {
 }
 
 pub(super) fn count_empty(left: &mut usize) -> Result<()> {
-    let too_many =
-        || Mismatch::new(format_args!("the value exceeds the limit of {MAX_EMPTY_ITEMS} empty items"));
+    let too_many = || {
+        Mismatch::new(format_args!(
+            "the record exceeds the limit of {MAX_EMPTY_ITEMS} empty items, such as `null` in an array; \
+             check the producer"
+        ))
+    };
     *left = left.checked_sub(1).ok_or_else(too_many)?;
     Ok(())
 }
@@ -58,20 +62,29 @@ impl<'a> Input<'a> {
     }
 
     pub(super) fn long(&mut self) -> Result<i64> {
-        varint::read(&mut self.bytes).ok_or_else(|| Mismatch::new("a number is incomplete or too long"))
+        varint::read(&mut self.bytes).ok_or_else(|| {
+            Mismatch::new("the body is corrupt: a number is incomplete or too long; check the producer")
+        })
     }
 
     pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
         let index = self.long()?;
         let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
-        choice.ok_or_else(|| Mismatch::new(format_args!("the {what} index {index} is out of range")))
+        choice.ok_or_else(|| {
+            Mismatch::new(format_args!(
+                "the {what} index {index} is out of range for this schema; check the producer"
+            ))
+        })
     }
 
     pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
         let left = self.bytes.len();
         let taken = self.bytes.split_off(..length);
         taken.ok_or_else(|| {
-            Mismatch::new(format_args!("a value needs {length} bytes, but only {left} are left in the body"))
+            Mismatch::new(format_args!(
+                "the body is truncated or corrupt: a value needs {length} bytes, but only {left} are left; \
+                 check the producer"
+            ))
         })
     }
 
@@ -80,11 +93,13 @@ impl<'a> Input<'a> {
     }
 
     pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
-        let length = self.long()?.try_into().map_err(|_| Mismatch::new("a length is out of range"))?;
+        let length = self.long()?.try_into().map_err(|_| {
+            Mismatch::new("the body is corrupt: a length is out of range; check the producer")
+        })?;
         self.take(length)
     }
 
     pub(super) fn text(&mut self) -> Result<&'a str> {
-        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8"))
+        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8; check the producer"))
     }
 }

@@ -45,7 +45,8 @@ impl<'de> DeserializeSeed<'de> for &mut Json {
         deserializer.deserialize_any(&mut *self)?;
         if self.0.len() > MAX_BYTES {
             return Err(Error::custom(format_args!(
-                "the JSON exceeds {MAX_BYTES} bytes; read the record with a codec"
+                "the record exceeds {MAX_BYTES} bytes when converted to JSON; read it with a codec in your \
+                 own code"
             )));
         }
         Ok(())

@@ -28,7 +28,10 @@ impl<'a> Input<'a> {
         let value = seed.deserialize(self.value(self.types.root(), 0)?)?;
         match self.bytes.len() {
             0 => Ok(value),
-            extra => Err(Mismatch::new(format_args!("the body has {extra} extra bytes after the value"))),
+            extra => Err(Mismatch::new(format_args!(
+                "the body has {extra} extra bytes after the value; check that the producer writes with this \
+                 schema"
+            ))),
         }
     }
 
@@ -134,7 +137,11 @@ impl<'a> Reader<'_, 'a> {
             (Kind::Null, _) => visitor.visit_unit(),
             (Kind::Boolean, _) => visitor.visit_bool(match self.input.array()? {
                 [byte @ (0 | 1)] => byte == 1,
-                _ => return Err(Mismatch::new("a boolean is neither 0 nor 1")),
+                _ => {
+                    return Err(Mismatch::new(
+                        "the body is corrupt: a boolean is neither 0 nor 1; check the producer",
+                    ));
+                }
             }),
             (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.input.long()?),
             (Kind::Float, _) => visitor.visit_f32(f32::from_le_bytes(self.input.array()?)),
@@ -149,7 +156,9 @@ impl<'a> Reader<'_, 'a> {
                 let value =
                     if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
                 if items.advance()? {
-                    Err(Mismatch::new("the value has more items than the Rust type can hold"))
+                    Err(Mismatch::new(
+                        "the value has more items than the Rust type can hold; use a `Vec` or a map",
+                    ))
                 } else {
                     Ok(value)
                 }
@@ -160,7 +169,7 @@ impl<'a> Reader<'_, 'a> {
                 while fields.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
                 Ok(value)
             }
-            (Kind::Union(_), _) => Err(Mismatch::new("a union contains a union")),
+            (Kind::Union(_), _) => Err(Mismatch::new("a union contains a union, which Avro does not allow")),
         }
     }
 
@@ -172,7 +181,11 @@ impl<'a> Reader<'_, 'a> {
                 match (text.parse(), Form::Number.number(&text)) {
                     (Ok(integer), _) => Number::Integer(integer),
                     (_, Some(Scalar::Float(number))) => Number::Float(number),
-                    _ => return Err(Mismatch::new("a decimal is too large for a number; read it as text")),
+                    _ => {
+                        return Err(Mismatch::new(
+                            "a decimal is too large for a Rust number; use a `String` for this field",
+                        ));
+                    }
                 }
             }
             (Kind::Int | Kind::Long, _) => Number::Integer(self.input.long()?.into()),
@@ -230,7 +243,8 @@ impl<'a> Reader<'_, 'a> {
             return Ok(());
         }
         Err(Mismatch::new(format_args!(
-            "the value is a `{}`, not a `{name}`; read it into an enum with a variant for each branch",
+            "the value is a `{}`, not a `{name}`; use a Rust enum with a variant for each branch of the \
+             union",
             self.of.name
         )))
     }
@@ -247,7 +261,9 @@ fn extend<T>(path: Path, step: &T) -> Path {
 }
 
 fn inexact(float: &str) -> Mismatch {
-    Mismatch::new(format_args!("the number does not fit an `{float}`; use a wider type, or an integer"))
+    Mismatch::new(format_args!(
+        "the number does not fit an `{float}`; use a wider type or an integer type for this field"
+    ))
 }
 
 fn visit_byte_sequence<'de, V: Visitor<'de>>(bytes: &[u8], visitor: V) -> Result<V::Value> {
@@ -276,19 +292,20 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         match (&self.of.kind, self.of.logical) {
             (Kind::Int | Kind::Long, Some(logical)) => {
                 let text = logical.format_time(self.input.long()?);
-                let text =
-                    text.ok_or_else(|| Mismatch::new("a time is out of range; read it as an `i64`"))?;
+                let text = text.ok_or_else(|| {
+                    Mismatch::new("a date or time is out of range; use an `i64` for this field")
+                })?;
                 visitor.visit_str(&text).map_err(|cause: Mismatch| {
                     Mismatch::new(format_args!(
-                        "the `{logical}` {text:?} does not fit the Rust type ({cause}); \
-                         use a type for exactly this form, or an `i64`"
+                        "the `{logical}` {text:?} does not fit the Rust type ({cause}); use a date or time \
+                         type that parses this format, or an `i64`"
                     ))
                 })
             }
             (_, Some(Logical::VariableScaleDecimal)) => visitor.visit_string(self.decimal()?),
-            (_, Some(Logical::Opaque(name))) => {
-                Err(Mismatch::new(format_args!("a `{name}` cannot be read as text; read it as bytes")))
-            }
+            (_, Some(Logical::Opaque(name))) => Err(Mismatch::new(format_args!(
+                "a `{name}` cannot be read as text; use a `Vec<u8>` for this field"
+            ))),
             (Kind::Bytes | Kind::Fixed(_), None) => visitor.visit_bytes(self.bytes()?),
             _ => self.plain(visitor),
         }
@@ -525,7 +542,8 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
         // The variant `String` of an enum of symbols must not take every text.
         if matches!(self.reader.of.kind, Kind::String | Kind::Enum { .. }) {
             return Err(Mismatch::new(format_args!(
-                "the variant `{}` matches a union branch, but has no field to hold the value; add one",
+                "the Rust enum variant `{}` matches a union branch, but has no field to hold the value; add \
+                 a field to the variant",
                 self.variant
             )));
         }

@@ -65,8 +65,9 @@ impl ser::Serializer for Serializer {
     }
 
     fn serialize_u128(self, number: u128) -> Result {
-        let number =
-            number.try_into().map_err(|_| Mismatch::new("a `u128` is too large; write it as text"))?;
+        let number = number
+            .try_into()
+            .map_err(|_| Mismatch::new("a `u128` is too large for Avro; serialize it as a string"))?;
         Ok(Value::Integer(number))
     }
 
@@ -189,7 +190,8 @@ impl Entries {
 
     fn insert<T: Serialize + ?Sized>(&mut self, key: String, value: &T) -> Result<()> {
         if self.entries.contains_key(&key) {
-            return Err(Mismatch::new("the payload has this field twice; rename one").in_field(&key));
+            return Err(Mismatch::new("the payload has this field twice; rename one of the two fields")
+                .in_field(&key));
         }
         let value = to_value(value).map_err(|mismatch| mismatch.in_field(&key))?;
         self.entries.insert(key, value);

@@ -169,9 +169,9 @@ impl Parser {
             }
             name => {
                 let found = self.named.get(&full_name(name, namespace)).or_else(|| self.named.get(name));
-                return found
-                    .copied()
-                    .ok_or_else(|| format!("the type `{name}` is neither defined nor referenced"));
+                return found.copied().ok_or_else(|| {
+                    format!("the type `{name}` is not defined in the schema or in its references")
+                });
             }
         };
         Ok(self.add(keyword, kind, json))
@@ -181,7 +181,7 @@ impl Parser {
         let branches: Vec<_> =
             branches.iter().map(|json| self.parse(json, namespace)).collect::<Result<_, _>>()?;
         if branches.iter().any(|branch| matches!(self.table[*branch].kind, Kind::Union(_))) {
-            return Err("a union contains a union".into());
+            return Err("a union contains a union, which Avro does not allow".into());
         }
         Ok(self.add("union", Kind::Union(branches), &Value::Null))
     }
@@ -192,7 +192,7 @@ impl Parser {
             .ok_or_else(|| format!("a definition of type `{keyword}` is missing the attribute `name`"))?;
         let name = full_name(name, json["namespace"].as_str().unwrap_or(namespace));
         if name.len() > MAX_NAME {
-            return Err(format!("a name has more than {MAX_NAME} bytes"));
+            return Err(format!("a type name has more than {MAX_NAME} bytes"));
         }
         let lacks =
             |attribute: &str| format!("the attribute `{attribute}` of `{name}` is missing or invalid");

@@ -189,12 +189,14 @@ impl Writer<'_> {
                 return self.value(of, default, out);
             }
             (Some(Value::Skipped), _) => {
-                "the field is skipped, but cannot be `null`; remove `skip_serializing_if`"
+                "the field is skipped, but the schema does not allow `null`; remove `skip_serializing_if` \
+                 from the field"
             }
             (Some(value), _) => return self.value(of, value, out),
             (None, Some(_)) if origin == Origin::Flattened && is_nullable() => {
-                "this field is missing from a struct with `flatten`, so it could mean either `null` or the \
-                 default; add the field, without `skip_serializing_if`"
+                "this field is missing from a struct with `#[serde(flatten)]`, so windlass cannot tell \
+                 whether to write `null` or the schema's default; always serialize the field, without \
+                 `skip_serializing_if`"
             }
             (None, Some(default)) => return Self { is_default: true, ..self }.value(of, default, out),
             (None, None) => {

@@ -60,7 +60,7 @@ impl Schema for Outline {
         if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
         {
             return Err(
-                "the server has returned a descriptor in base64, not the text of a `.proto` file".into()
+                "the registry returned a Base64 descriptor instead of the text of a `.proto` file".into()
             );
         }
         let tokens = tokens(text);
@@ -80,10 +80,10 @@ impl Schema for Outline {
                     indexes.push(*count);
                     *count += 1;
                     if indexes.len() > MAX_DEPTH {
-                        return Err(format!("its messages are nested more than {MAX_DEPTH} levels deep"));
+                        return Err(format!("message types are nested more than {MAX_DEPTH} levels deep"));
                     }
                     if name.len() > MAX_NAME {
-                        return Err(format!("a name has more than {MAX_NAME} bytes"));
+                        return Err(format!("a message name has more than {MAX_NAME} bytes"));
                     }
                     open.push(Some(messages.len()));
                     messages.push(Declared { name, indexes, parent, nested: 0, generated: 0 });
@@ -96,11 +96,11 @@ impl Schema for Outline {
             }
         }
         if messages.is_empty() {
-            return Err("it declares no message".into());
+            return Err("the `.proto` file declares no message type".into());
         }
         if let Some(package) = package {
             if package.len() > MAX_NAME {
-                return Err(format!("its package name has more than {MAX_NAME} bytes"));
+                return Err(format!("the package name has more than {MAX_NAME} bytes"));
             }
             messages.iter_mut().for_each(|message| message.name = format!("{package}.{}", message.name));
         }

@@ -36,7 +36,8 @@ pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "the name has {} bytes; a name with non-ASCII characters can have at most {LONGEST_UNICODE}",
+        "the name has {} bytes; a name with non-ASCII characters can have at most {LONGEST_UNICODE} bytes, \
+         so shorten it",
         name.len()
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
@@ -46,7 +47,7 @@ pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()>
     if !dead_letter_queue(queue).starts_with("amq.") {
         return Ok(());
     }
-    let text = "RabbitMQ reserves the names that start with `amq.`; choose another one";
+    let text = "RabbitMQ reserves the names that start with `amq.`; choose another name";
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 

@@ -22,8 +22,10 @@ impl HeaderFormat {
     pub(crate) fn check(self, message: &Message) -> Result<()> {
         let invalid = message.headers().iter().find(|(_, value)| self != Self::Native && !is_finite(value));
         let Some((name, _)) = invalid else { return Ok(()) };
-        Err(Error::new(ErrorKind::Invalid, "publish")
-            .with_message(format!("the header `{name}` is not a finite number")))
+        Err(Error::new(ErrorKind::Invalid, "publish").with_message(format!(
+            "the header `{name}` is not a finite number; this broker cannot store NaN or infinity, so send \
+             the value as a string"
+        )))
     }
 
     /// Returns a published message as it arrives.

@@ -51,10 +51,11 @@ impl Keying {
                  `ordered_by_key`"
             }
             Self::Groups => {
-                "an SQS FIFO queue is always keyed; for a plain queue, move its messages to a standard one"
+                "an SQS FIFO queue is always keyed; for a plain queue, create a standard queue and move the \
+                 messages there"
             }
             Self::SingleConsumer => {
-                "RabbitMQ cannot convert an existing queue; create one with a new name, and transfer the \
+                "RabbitMQ cannot convert an existing queue; create a queue with a new name, and transfer the \
                  backlog with `windlass move`"
             }
             _ => return Ok(()),
@@ -63,8 +64,8 @@ impl Keying {
     }
 
     pub(crate) fn check_shared_limit(self, operation: &'static str) -> Result<()> {
-        let text = "this broker cannot store a shared rate limit; open the limit on PostgreSQL, SQLite or \
-                    Redis, and then use it with consumers of any broker";
+        let text = "this broker cannot store a shared rate limit; store the limit in PostgreSQL, SQLite or \
+                    Redis, which also works for consumers of other brokers";
         if self == Self::Stored { Ok(()) } else { Err(unsupported(operation, text)) }
     }
 }

@@ -51,7 +51,7 @@ pub(super) const SQS: LiveFacts = LiveFacts {
         caveat: "messages in flight will also be deleted, and messages published within the next minute may \
                  be deleted too",
     },
-    deletion_caveat: Some("the name of a deleted queue stays reserved for a minute"),
+    deletion_caveat: Some("after the deletion, SQS does not allow a new queue with this name for a minute"),
     lists_in_flight: false,
     has_partial_stats: true,
     has_totals: false,
@@ -60,9 +60,8 @@ pub(super) const SQS: LiveFacts = LiveFacts {
 };
 
 pub(super) const KAFKA: LiveFacts = {
-    const REASON: &str = "Kafka cannot change the records in a topic, which other consumer groups may also \
-                          read; to skip them, stop the consumers, and run `kafka-consumer-groups \
-                          --reset-offsets`";
+    const REASON: &str = "windlass cannot change or delete the records in a Kafka topic; to skip records, \
+                          stop the group's consumers, and run `kafka-consumer-groups --reset-offsets`";
     LiveFacts {
         no_changes: Some(REASON),
         emptying: Emptying::Never(REASON),

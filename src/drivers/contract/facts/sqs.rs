@@ -62,7 +62,11 @@ pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
              later",
         )
     } else if !delay.is_zero() && is_fifo(queue) {
-        (ErrorKind::Unsupported, "SQS FIFO queues do not support per-message delays")
+        (
+            ErrorKind::Unsupported,
+            "SQS FIFO queues do not support per-message delays; publish without a delay, or use a standard \
+             queue",
+        )
     } else {
         return Ok(());
     };

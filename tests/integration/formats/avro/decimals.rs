@@ -35,7 +35,7 @@ async fn a_decimal_can_have_more_than_38_digits() {
     let text = "9".repeat(60);
     let body = write(&decimal(0), text.clone()).await.unwrap();
     assert_eq!(read::<String>(&decimal(0), &body).await.unwrap(), text);
-    assert_invalid(read::<f64>(&decimal(0), &body).await, "read it as text");
+    assert_invalid(read::<f64>(&decimal(0), &body).await, "use a `String`");
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn bytes_that_encode_numbers_are_no_text() {
         json!({ "type": "fixed", "name": "D", "size": 12, "logicalType": "duration" }),
         json!({ "type": "bytes", "connect.name": "io.debezium.data.Bits" }),
     ] {
-        assert_invalid(read::<String>(&schema, b"123456789.50").await, "as bytes");
+        assert_invalid(read::<String>(&schema, b"123456789.50").await, "use a `Vec<u8>`");
         assert_invalid(write(&schema, "123456789.50".to_owned()).await, "does not fit");
         assert_round_trip(&schema, b"123456789.50".to_vec(), b"123456789.50").await;
     }

@@ -19,14 +19,14 @@ pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
     if arguments.get("x-queue-type").and_then(HeaderValue::as_str) != Some("quorum") {
         Some("is not a quorum queue")
     } else if arguments.get("x-single-active-consumer") != Some(&HeaderValue::Bool(true)) {
-        Some("has no single active consumer")
+        Some("has no single active consumer (`x-single-active-consumer`)")
     } else if delivery_limit.is_none_or(|limit| (0..DELIVERY_LIMIT).contains(&limit)) {
-        Some("needs an `x-delivery-limit` of at least 1000000, or deploys could drop its messages")
-    } else if delayed_retries.is_some_and(|kind| kind != "disabled") {
         Some(
-            "delays requeued messages because of `x-delayed-retry-type`, so they would be delivered out of \
-             order",
+            "needs an `x-delivery-limit` of at least 1000000, so that consumer restarts cannot drop \
+             messages",
         )
+    } else if delayed_retries.is_some_and(|kind| kind != "disabled") {
+        Some("has `x-delayed-retry-type`, which delivers requeued messages out of order")
     } else {
         None
     }
@@ -35,8 +35,8 @@ pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
 /// Returns the error for an existing queue with an [`obstacle`].
 pub(crate) fn unsuitable(queue: &str, obstacle: &str) -> Error {
     Error::new(ErrorKind::Invalid, "create keyed queue").with_message(format!(
-        "queue {queue:?} {obstacle}; RabbitMQ cannot convert a queue, so create a keyed queue with a new \
-         name, and transfer the backlog with `windlass move`"
+        "queue {queue:?} cannot be keyed, because it {obstacle}; create a keyed queue with a new name, and \
+         transfer the backlog with `windlass move`"
     ))
 }
 
