@@ -219,7 +219,11 @@ impl Admin {
             tracing::info!(change = step.text, "applied a change to the broker");
         }
         for conflict in &survey.conflicts {
-            tracing::warn!(conflict, "the broker's configuration conflicts with the deployment");
+            tracing::warn!(
+                conflict,
+                "a setting on the broker conflicts with the `Deployment`, and was left unchanged; resolve \
+                 the conflict manually"
+            );
         }
         Ok(survey.plan())
     }

@@ -173,7 +173,10 @@ impl Deployment {
         for name in exchanges.chain(self.queues.keys()).chain([&self.vhost]) {
             check_name(operation, name)?;
             if matches!(name.as_str(), "." | "..") || name.starts_with("amq.") {
-                return invalid(format!("the name {name:?} cannot be used on RabbitMQ; choose another one"));
+                return invalid(format!(
+                    "the name {name:?} cannot be used on RabbitMQ; choose a name that \
+                    does not start with `amq.`, and is not `.` or `..`"
+                ));
             }
         }
         if self.topics.contains(&self.dead_letter_exchange) {
@@ -186,20 +189,22 @@ impl Deployment {
             if is_dead_letter_queue(queue) {
                 return invalid(format!(
                     "queue {queue:?} is a dead-letter queue, and those are created automatically; remove it \
-                     from the deployment"
+                     from the `Deployment`"
                 ));
             }
             if let Some(key) = OWN_KEYS.into_iter().find(|key| policy.contains_key(*key)) {
                 return invalid(format!(
-                    "`{key}` cannot be set for queue {queue:?}, because windlass sets it; remove it from the \
-                     deployment"
+                    "`{key}` cannot be set for queue {queue:?}, because windlass sets it; remove that \
+                     setting from the `Deployment`"
                 ));
             }
         }
         if let Some(user) = &self.user
             && (user.0.chars().any(char::is_control) || matches!(user.0.as_str(), "" | "." | ".."))
         {
-            return invalid("`user` is empty, or cannot be part of a URL; choose another name".to_owned());
+            return invalid(
+                "`user` must not be empty, `.` or `..`, and must not contain control characters".to_owned(),
+            );
         }
         if self.user.is_none() && self.password.is_some() {
             return invalid("a password is set, but `user` is not; set both or neither".to_owned());

@@ -191,8 +191,10 @@ impl<'a> Survey<'a> {
     fn conflict(&mut self, name: &str, differences: &[String], fix: &str) {
         if !differences.is_empty() {
             let differences = differences.join(", ");
-            self.conflicts
-                .push(format!("{name} has different settings ({differences}); {fix} and apply again"));
+            self.conflicts.push(format!(
+                "{name} has different settings (current -> wanted: {differences}); {fix} and \
+                    apply again"
+            ));
         }
     }
 
@@ -279,7 +281,8 @@ impl<'a> Survey<'a> {
             && policy["priority"].as_i64() >= Some(PRIORITY)
         {
             let text = format!(
-                "policy {other:?} takes precedence over {own:?}; give {other:?} a priority below {PRIORITY}"
+                "policy {other:?} takes precedence over {own:?}, which therefore has no effect; give \
+                 {other:?} a priority below {PRIORITY}"
             );
             self.conflicts.push(text);
         }

@@ -95,8 +95,8 @@ pub(crate) fn key_for_all_messages(exchange: &str, kind: &str) -> Result<&'stati
         "fanout" | "headers" => Ok(""),
         "topic" => Ok("#"),
         _ => Err(Error::new(ErrorKind::Unsupported, "subscribe").with_message(format!(
-            "exchange {exchange:?} has the type {kind:?}, so a subscriber could miss messages; `claim` a \
-             queue instead, and `bind` it for each routing key"
+            "exchange {exchange:?} has the type {kind:?}, but `subscribe` needs a fanout, topic or headers \
+             exchange; `claim` a queue instead, and `bind` it for each routing key"
         ))),
     }
 }

@@ -178,7 +178,7 @@ impl BuiltinBackend for Amqp10Backend {
             return Ok(name.to_owned());
         }
         let text = "cannot find the dead-letter queue, because bindings are not visible over AMQP; set \
-            `dead_letter_queue` to its name";
+            `dead_letter_queue` to the queue that is bound to the dead-letter exchange";
         Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
     }
 

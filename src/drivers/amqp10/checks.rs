@@ -71,7 +71,8 @@ impl Checks {
             tracing::warn!(
                 target: LOG, queue, id = retry.id(),
                 "a retried message keeps its `expiration`, so the broker may drop it before the retry is \
-                 due; set a dead-letter exchange unless a policy already sets one, or use `amqp://`"
+                 due; give the queue a dead-letter exchange to keep expired messages, or use `amqp://`, \
+                 where retries do not expire"
             );
         }
     }
@@ -150,20 +151,22 @@ async fn inspect_dead_letters(
     Ok(match node.try_writing(names::queue(&name)).await? {
         Access::Missing if is_chosen => return Err(missing(node.operation, &name)),
         Access::Missing if is_moved => Some(format!(
-            "dead-letter queue \"{name}\" does not exist, so the broker will hold dead letters until it \
-             does; create it with `create_queue`"
+            "dead-letter queue \"{name}\" does not exist; create it with `create_queue`; until then, the \
+             broker will hold dead letters where you cannot list them"
         )),
         Access::Missing => Some(format!(
-            "dead-letter queue \"{name}\" does not exist, and will be created on first use if the user has \
-             the configure permission; to use another queue, set `dead_letter_queue` or `native_dead_letters`"
+            "dead-letter queue \"{name}\" does not exist yet; the first dead letter will create it, which \
+             needs the configure permission; to use another queue, set `dead_letter_queue` or \
+             `native_dead_letters`"
         )),
         Access::Forbidden(_) if !is_moved => Some(format!(
-            "dead letters will stay in this queue, because the user lacks the permission to publish to queue \
-             \"{name}\"; grant `write` on `amq.default`"
+            "dead letters will stay in their original queue, because the user lacks the permission to \
+             publish to queue \"{name}\"; grant `write` on `amq.default`"
         )),
         _ if options.native_dead_letters => Some(format!(
-            "`native_dead_letters` has no effect, because the queue has no `x-dead-letter-exchange` argument \
-             that routes to another queue; dead letters are copied to queue \"{name}\", so remove the option"
+            "`native_dead_letters` has no effect, because the queue has no usable `x-dead-letter-exchange` \
+             argument; dead letters are copied to queue \"{name}\" instead, so you can remove \
+             `native_dead_letters`"
         )),
         _ => None,
     })
@@ -175,9 +178,9 @@ async fn inspect_native(
     options: &SourceOptions,
 ) -> Result<Option<String>> {
     let Some(target) = queue.dead_letter_target() else {
-        let text = "the broker may drop dead letters, because the queue has no `x-dead-letter-exchange` \
-            argument that routes to another queue; if a policy sets the exchange, set `dead_letter_queue` to \
-            the queue that is bound to it";
+        let text = "`native_dead_letters` could lose dead letters, because the queue has no usable \
+            `x-dead-letter-exchange` argument; remove that option, or set `dead_letter_queue` to the queue \
+            that receives the dead letters";
         return Err(Error::new(ErrorKind::Invalid, node.operation)
             .with_message(text)
             .with_context("queue", &queue.name));

@@ -132,10 +132,12 @@ impl Settling<'_> {
         let is_quorum = self.receiver.description.get().map(|found| found.declaration.is_quorum());
         let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Declaration::is_quorum)) {
             Some(true) => return Ok(()),
-            Some(false) => "only quorum queues can delay messages".to_owned(),
+            Some(false) => "only quorum queues can delay messages over AMQP 1.0; use a quorum queue, or \
+                connect with `amqp://`"
+                .to_owned(),
             None => format!(
-                "cannot check whether the queue can delay messages; the broker has raised an alarm because \
-                 {ALARM}"
+                "cannot check whether the queue supports delayed retries while the broker has an alarm \
+                 ({ALARM}); free up memory or disk space on the broker"
             ),
         };
         Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))

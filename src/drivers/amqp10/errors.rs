@@ -17,8 +17,8 @@ pub(super) fn not_opened(error: OpenError) -> Error {
             fail(ErrorKind::Unauthorized).with_message("SASL authentication failed")
         }
         OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
-            "the server did not respond with AMQP 1.0; if this is a TLS port, use `amqps10://`; otherwise, \
-             use `amqp://` with the `rabbitmq` feature",
+            "the server did not respond with AMQP 1.0; use `amqps10://` for a TLS port, or `amqp://` with \
+             the `rabbitmq` feature for a broker without AMQP 1.0",
         ),
         OpenError::NotImplemented(_) => fail(ErrorKind::Unsupported).with_message(
             "the broker does not offer this authentication mechanism; check the `auth_mechanism` parameter",
@@ -71,8 +71,8 @@ pub(super) fn forbidden(text: &str) -> Error {
 /// Returns the error that ends a connection to a node which cannot reach a queue.
 pub(super) fn cut_off(queue: &str) -> Error {
     let text = format!(
-        "queue \"{queue}\" responds only on another connection, so the current node may be cut off from its \
-         cluster"
+        "the current node may be cut off from its cluster, because queue \"{queue}\" responds only on \
+         another connection; reconnecting"
     );
     Error::new(ErrorKind::Disconnected, "receive").with_message(text)
 }
@@ -82,8 +82,8 @@ pub(super) const ALARM: &str = "it is short of memory or disk space";
 
 pub(super) fn in_alarm(operation: &'static str) -> Error {
     let text = format!(
-        "the broker has raised an alarm because {ALARM}, and is blocking messages and requests until the \
-         alarm clears"
+        "the broker is blocking messages and requests, because {ALARM}; free up memory or disk space on the \
+         broker to clear the alarm"
     );
     Error::new(ErrorKind::Refused, operation).with_message(text)
 }

@@ -25,10 +25,11 @@ const KIND: &str = "x-basic-type";
 const LONGEST_TEXT: usize = 4_096;
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
-    const NESTED: &str = "RabbitMQ drops list and table headers when it converts a message from AMQP 0-9-1 \
-        to AMQP 1.0, unless their names start with `x-`; if producers set such headers, run this command \
-        with `amqp://`";
-    const MOVED: &str = "messages that RabbitMQ itself dead-lettered have lost their `expiration`";
+    const NESTED: &str = "list and table headers from AMQP 0-9-1 producers will be lost, because RabbitMQ \
+        does not convert them to AMQP 1.0 (except `x-` headers); to keep them, run this command with \
+        `amqp://`";
+    const MOVED: &str = "messages that RabbitMQ itself dead-lettered have lost their `expiration`, so it \
+        will not apply when they are published again";
     let own: &[_] = match command {
         Copying::Redrive | Copying::Export => &[NESTED, MOVED],
         Copying::Move => &[NESTED],
@@ -335,8 +336,8 @@ pub(super) fn write(message: &Message, exchange: &str, address: &str) -> Result<
     sections.properties = write_properties(message, own, address, sections.properties);
     sections.body = sections.body.and_then(|kept| write_body(message.body(), kept));
     let invalid = || Error::new(ErrorKind::Invalid, "publish");
-    let size =
-        u32::try_from(message.body().len()).map_err(|_| invalid().with_message("the body exceeds 4 GiB"))?;
+    let size = u32::try_from(message.body().len())
+        .map_err(|_| invalid().with_message("the body exceeds 4 GiB; send a smaller message"))?;
     let ttl = expiration_millis(message).map(|millis| u32::try_from(millis).unwrap_or(u32::MAX));
     let header = write_header(own.priority, ttl);
     sections
@@ -361,8 +362,9 @@ fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
     // The broker cannot read NaN and infinity, and would end the session.
     let finite = |number: f64| match number.is_finite() {
         true => Ok(()),
-        false => Err(Error::new(ErrorKind::Invalid, "publish")
-            .with_message(format!("the header `{name}` is not a finite number"))),
+        false => Err(Error::new(ErrorKind::Invalid, "publish").with_message(format!(
+            "the header `{name}` is not a finite number; NaN and infinity are not allowed"
+        ))),
     };
     Ok(match value {
         HeaderValue::Null => Value::Null,

@@ -168,7 +168,9 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
     Err(match ended(reason.as_ref()).kind() {
         _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
         ErrorKind::NotFound => missing_exchange("publish", exchange),
-        _ => fail(ErrorKind::Other)
-            .with_message(format!("{text}; other bound queues may have stored the message")),
+        _ => fail(ErrorKind::Other).with_message(format!(
+            "{text}; other bound queues may have stored the message, so publishing it \
+                again can duplicate it"
+        )),
     })
 }

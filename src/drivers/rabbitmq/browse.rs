@@ -96,8 +96,8 @@ pub(super) async fn scan(
         match reader.wait_for_requeues(total, limit, are_back).await {
             Some(found) if are_delayed(&found) => tracing::warn!(
                 target: LOG, queue,
-                "the browsed messages were requeued, but are not ready for delivery yet; if the queue has a \
-                 `delayed-retry-type` policy, they will be ready after its delay"
+                "the browsed messages were requeued, but are not ready for delivery yet; the likely cause \
+                 is a `delayed-retry-type` policy, so wait until its delay has passed"
             ),
             Some(_) => {}
             None => tracing::warn!(
@@ -184,8 +184,9 @@ impl Reader<'_> {
                 let (queue, error) = (self.queue, Chain(&error));
                 return tracing::warn!(
                     target: LOG, queue, error = %Escaped(&error),
-                    "failed to replace browsed messages with copies, so browsing counts toward their \
-                     delivery limit"
+                    "failed to republish browsed messages to reset their delivery count; they stay in the \
+                     queue, but further browsing can make the broker drop them at the delivery limit; fix \
+                     the error before you browse again"
                 );
             }
         }
@@ -206,9 +207,9 @@ async fn check_copying(client: &Client) -> Result<()> {
     match client.publish("", &Message::new("")).await {
         Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
         Err(error) if lacks_permission(&error) => {
-            let text = "before RabbitMQ 4.3, browsing counts toward the delivery limit and could drop \
-                messages; grant the user the write permission on `amq.default`, so that windlass can \
-                republish them instead";
+            let text = "before RabbitMQ 4.3, browsing counts toward the delivery limit, so the broker could \
+                drop messages; grant the user the write permission on `amq.default`, so that windlass can \
+                reset the count by republishing the messages";
             Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
         }
         published => published,

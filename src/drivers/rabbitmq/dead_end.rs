@@ -47,9 +47,9 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "dead-letter exchange {exchange:?} may drop retried or redriven messages that expire, overflow \
-             or are rejected, because their routing key is {queue:?}; `declare` a binding for that key on \
-             the exchange"
+            "dead-letter exchange {exchange:?} may drop retried or redriven messages, because it has no \
+             known binding for their routing key {queue:?}; `declare` a binding for that key on the \
+             exchange"
         )
     }
 }

@@ -85,8 +85,8 @@ fn explain_handshake(config: &Config, peer: &Peer, error: &lapin::Error) -> Erro
             "the server did not respond with AMQP 0-9-1; if this is a TLS port, use `amqps://`".into()
         }
         lapin::ErrorKind::IOError(_) if has_greeted && config.password.len() > LONG_PASSWORD => format!(
-            "the password is {} bytes long, and the broker closes the connection if a login exceeds its \
-             `initial_frame_max`; raise that setting, or use a token with fewer claims",
+            "the broker closed the connection, probably because the password is {} bytes long and exceeds \
+             `initial_frame_max`; raise that broker setting, or use a token with fewer claims",
             config.password.len()
         ),
         _ => return classify("connect", error),

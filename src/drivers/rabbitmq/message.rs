@@ -183,7 +183,9 @@ fn write(name: &str, value: &HeaderValue) -> Result<AMQPValue> {
     // The broker closes the connection when it reads NaN or infinity.
     let finite = |is_finite: bool| match is_finite {
         true => Ok(()),
-        false => Err(invalid(format!("the header `{name}` is not a finite number"))),
+        false => Err(invalid(format!(
+            "the header `{name}` is not a finite number; NaN and infinity are not allowed"
+        ))),
     };
     Ok(match value {
         HeaderValue::Null => AMQPValue::Void,

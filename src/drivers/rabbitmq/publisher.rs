@@ -144,11 +144,15 @@ impl Publisher {
                 Ok(Confirmation::Nack(_))
                     if matches!(target, Target::Exchange { .. } | Target::Listeners { .. }) =>
                 {
-                    Err(Error::new(ErrorKind::Other, "publish")
-                        .with_message("a bound queue is full or unavailable"))
+                    Err(Error::new(ErrorKind::Other, "publish").with_message(
+                        "a bound queue is full or unavailable; other bound queues may have stored the \
+                         message, so publishing it again can duplicate it",
+                    ))
                 }
-                Ok(Confirmation::Nack(_)) => Err(Error::new(ErrorKind::Refused, "publish")
-                    .with_message("the queue is full or unavailable")),
+                Ok(Confirmation::Nack(_)) => Err(Error::new(ErrorKind::Refused, "publish").with_message(
+                    "the queue is full or unavailable; check its length limit and its nodes, and try again \
+                     later",
+                )),
                 Ok(_) => Ok(()),
                 Err(error) => Err(explain(&error, key, size)),
             }

@@ -79,7 +79,8 @@ impl Renewer {
                     has_warned = true;
                     tracing::warn!(
                         target: LOG, purpose, error = %Escaped(Chain(&error)),
-                        "failed to renew the OAuth 2 token; retrying"
+                        "failed to renew the OAuth 2 token, which the connection needs before the current \
+                         token expires; retrying"
                     );
                 }
             }

@@ -379,7 +379,8 @@ impl Subscription {
         self.limit_warning.call_once(|| tracing::warn!(
             target: LOG, queue = self.queue,
             "the queue has a delivery limit that the source cannot read, so a few crashes could make the \
-             broker drop or dead-letter messages; keep the limit above 5, and declare the queue in a topology"
+             broker drop healthy messages; keep the limit above 5, and add the queue with its arguments to \
+             your topology (see `docs/brokers/rabbitmq.md`)"
         ));
     }
 
@@ -512,8 +513,8 @@ impl Drop for Subscription {
             let error = Chain(&error);
             tracing::warn!(
                 target: LOG, messages, error = %Escaped(error),
-                "the channel was closed or the consumer was cancelled, so the broker will redeliver the \
-                 unsettled messages"
+                "the broker will redeliver the unsettled messages, because the channel was closed or the \
+                 consumer was cancelled; some messages may be handled twice"
             );
         }
         self.resume_acks();

@@ -58,8 +58,8 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const ROUTE: &str = "messages are republished as persistent, to this queue only, and without `CC`; their \
         original exchange, routing key, `user_id` and `cluster_id` are kept in `windlass-*` headers";
-    const EXPIRATION: &str = "republished messages do not expire, because their `expiration` is moved to the \
-        `windlass-expiration` header; a `message-ttl` policy still applies, and is not visible over AMQP";
+    const EXPIRATION: &str = "the `expiration` of republished messages no longer applies, and is saved in \
+        the `windlass-expiration` header; they can still expire under a `message-ttl` policy";
     match command {
         Copying::Move => vec![ROUTE],
         Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],

@@ -253,9 +253,9 @@ async fn differences_that_cannot_be_changed_are_conflicts() {
     let deployment = bench.deployment();
     let conflicts = bench.apply(&deployment).await.conflicts;
     let expected = [
-        r#"exchange "prices" has different settings (type "topic" -> "fanout"); delete it and apply again"#,
-        r#"queue "orders.dlq" has different settings (max-length 100 -> 100000); empty it, delete it and apply again"#,
-        r#"queue "orders" has different settings (type "classic" -> "quorum"); empty it, delete it and apply again"#,
+        r#"exchange "prices" has different settings (current -> wanted: type "topic" -> "fanout"); delete it and apply again"#,
+        r#"queue "orders.dlq" has different settings (current -> wanted: max-length 100 -> 100000); empty it, delete it and apply again"#,
+        r#"queue "orders" has different settings (current -> wanted: type "classic" -> "quorum"); empty it, delete it and apply again"#,
     ];
     assert_eq!(conflicts, expected);
 
@@ -266,7 +266,7 @@ async fn differences_that_cannot_be_changed_are_conflicts() {
     until("the broker names the policies", || async {
         let conflicts = bench.plan(&deployment).await.conflicts;
         let expected = [
-            r#"policy "other" takes precedence over "windlass.bills"; give "other" a priority below 100"#,
+            r#"policy "other" takes precedence over "windlass.bills", which therefore has no effect; give "other" a priority below 100"#,
             r#"operator policy "limit" restricts queue "bills" (max-length 9 -> 500); change the operator policy or the deployment"#,
         ];
         expected.iter().all(|text| conflicts.iter().any(|conflict| conflict == text))

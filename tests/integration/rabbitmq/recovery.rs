@@ -533,7 +533,7 @@ async fn a_dead_letter_exchange_that_is_a_retry_loop_is_reported_once() {
         broker.source_with("jobs", &SourceOptions::default().with_native_dead_letters(true)).await.unwrap();
     for warnings in [0, 1, 1] {
         let delivery = receive(&source).await;
-        assert_eq!(logs.count("is a retry loop"), warnings, "{}", logs.text());
+        assert_eq!(logs.count("could loop forever"), warnings, "{}", logs.text());
         source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
     }
 }

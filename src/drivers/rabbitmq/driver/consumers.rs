@@ -237,9 +237,9 @@ impl RabbitDriver {
             if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
-                    "the next active consumer may receive the prefetched messages out of order, because \
-                     requeuing them in order would count as another failed delivery; lower `max_prefetch`, \
-                     so that they finish between restarts"
+                    "the next active consumer may receive messages out of order, because this consumer had \
+                     to requeue its prefetched messages at shutdown; lower `max_prefetch`, so that \
+                     prefetched messages are handled before the next restart"
                 );
             }
             self.requeue_pushed(0).await?;

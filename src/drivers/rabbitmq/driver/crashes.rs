@@ -124,8 +124,8 @@ impl RabbitDriver {
         match &replaced {
             Ok(()) => tracing::info!(
                 target: LOG, queue = self.queue, id, crashes,
-                "a redelivered message may have been in flight during a crash; republished it at the back of \
-                 the queue with its crash count"
+                "a redelivered message may have been in flight during a crash; republished it at the back \
+                 of the queue, because a classic queue cannot count its crashes otherwise"
             ),
             // The consumer warns about the message.
             Err(error) => tracing::debug!(
@@ -153,9 +153,10 @@ impl RabbitDriver {
                 state.suspects_left = Some(SUSPECTS_WITHOUT_MARKER);
                 tracing::warn!(
                     target: LOG, queue = self.queue, marker = Marker::name(&self.queue), error = %Escaped(Chain(&error)),
-                    "cannot tell a restart from a crash, so up to {SUSPECTS_WITHOUT_MARKER} redelivered \
-                     messages will run alone or move to the back of the queue; grant the user the configure \
-                     and read permissions on `*.wait.redelivered`"
+                    "cannot tell a restart from a crash without the marker queue, so up to \
+                     {SUSPECTS_WITHOUT_MARKER} redelivered messages may be delayed or reordered as \
+                     suspected poison messages; grant the user the configure and read permissions on \
+                     `*.wait.redelivered`"
                 );
             }
         }

@@ -84,8 +84,9 @@ impl DeadLetterPlan {
 }
 
 pub(in crate::drivers::rabbitmq) fn unknown_destination(operation: &'static str) -> Error {
-    let text = "cannot find the queue's dead-letter exchange, and without one the broker drops dead letters; \
-        if a policy sets the exchange, set `dead_letter_queue` to the queue that is bound to it";
+    let text = "`native_dead_letters` could lose dead letters, because no dead-letter exchange is visible \
+        on the queue; remove that option, or set `dead_letter_queue` to the queue that receives the dead \
+        letters";
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
 
@@ -102,9 +103,9 @@ impl RabbitDriver {
                 native.loop_warning.call_once(|| {
                     tracing::warn!(
                         target: LOG, queue = self.queue, id = message.id(),
-                        "a dead letter was routed back to its original queue, and could loop forever; if the \
-                         dead-letter exchange is a retry loop, remove `native_dead_letters` and set the \
-                         delays with `retry_policy`"
+                        "a dead letter was routed back to its original queue, and could loop forever; \
+                         remove `native_dead_letters`, and delay retries with `retry_policy` instead of the \
+                         dead-letter exchange"
                     );
                 });
             }
@@ -159,8 +160,8 @@ impl RabbitDriver {
             let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
             tracing::warn!(
                 target: LOG, queue = self.queue, id = copy.id(), header = largest,
-                "dropping a header from a dead letter, because its headers exceed the maximum frame size; \
-                 raise the broker's `frame_max`"
+                "dropping a header from a dead letter, because the headers exceed the maximum frame size; \
+                 to keep all headers in future, raise the broker's `frame_max`"
             );
             headers.remove(&largest);
             headers.insert("windlass-headers-dropped", true);
@@ -209,8 +210,8 @@ impl RabbitDriver {
             target: LOG,
             queue = self.queue,
             id = copy.id(),
-            "a rejected message did not appear in dead-letter queue {queue:?}, so it is lost unless a \
-             consumer of that queue received it; check the dead-letter exchange and its bindings"
+            "a dead letter may have been lost, because it did not appear in dead-letter queue {queue:?} \
+             after it was rejected; check the dead-letter exchange and its bindings"
         );
         Ok(before.has_consumers)
     }

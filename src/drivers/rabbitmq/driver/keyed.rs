@@ -90,9 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "each shutdown counts toward the queue's delivery limit, which this user cannot read, so the \
-                 broker may drop messages; raise the limit, unless the queue was created by \
-                 `create_keyed_queue` or `windlass create`"
+                "repeated shutdowns can make the broker drop prefetched messages, because each shutdown \
+                 counts toward the queue's delivery limit; raise that limit (a queue created by \
+                 `create_keyed_queue` or `windlass create` needs no change)"
             );
         }
     }

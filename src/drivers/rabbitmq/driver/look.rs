@@ -48,8 +48,8 @@ impl RabbitDriver {
                 Err(error) if lacks_permission(&error) => findings.warn(
                     "permission",
                     format!(
-                        "the user has lost the read permission on the queue, so the source will stop \
-                         receiving when it next subscribes; grant the permission again: {}",
+                        "the user has lost the read permission on the queue, so the source can stop \
+                         receiving messages at any time; grant the permission again: {}",
                         Chain(&error)
                     ),
                 ),

@@ -125,8 +125,9 @@ impl RabbitDriver {
             self.order_warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue,
-                    "requeued messages will be redelivered out of order if this quorum queue has no delivery \
-                     limit; set a high `delivery-limit` in a policy"
+                    "requeued messages may be redelivered out of order, because before RabbitMQ 4.3, a \
+                     quorum queue without a delivery limit moves them to the back; set a high \
+                     `delivery-limit` in the queue's policy"
                 )
             });
         }
