@@ -99,7 +99,7 @@ pub(super) async fn inspect(
     }
     if let Some(optional) = rights.as_ref().and_then(RetryRights::refusal) {
         text = format!(
-            "{text}; optionally, fix this too, so that retries do not wait in the process: {}",
+            "{text}; optionally, to store retries in Kafka instead of in memory, fix this too: {}",
             describe([&optional])
         );
     }
@@ -213,8 +213,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "retries from before `topic_prefix` was set are waiting in a topic that this source does not \
-             read; run a source without `topic_prefix` until they are done"
+            "retries from before `topic_prefix` was set are waiting in the old retry topic, which this \
+             source does not read; run a source without `topic_prefix` until they are done"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")
@@ -254,20 +254,24 @@ fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item
     let risks = [
         (
             settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),
-            "a large record may not fit into this topic when it is retried or dead-lettered; raise this \
-             topic's `max.message.bytes` above that of the main topic, or lower the main topic's",
+            if role == Role::Retries {
+                "the largest records may not fit into the retry topic, so their retries would wait in \
+                 memory; make `max.message.bytes` 25% higher on the retry topic than on the main topic"
+            } else {
+                "the largest records may not fit into the dead-letter topic, so they would stay in their \
+                 queue; make `max.message.bytes` 25% higher on the dead-letter topic than on the main topic"
+            },
         ),
         (
             role == Role::DeadLetters && age.or(size).is_some(),
-            "Kafka will delete old dead letters from this topic; set its `retention.ms` and \
-             `retention.bytes` to -1",
+            "Kafka will delete old dead letters, because the dead-letter topic has a retention limit; set \
+             its `retention.ms` and `retention.bytes` to -1",
         ),
         (
             role == Role::Retries
                 && (size.is_some() || age.is_some_and(|age| age <= LONGEST_DELAY.as_millis() as i64)),
-            "Kafka may delete pending retries from this topic; set its `retention.ms` to 30 days and \
-             `retention.bytes` to -1, or if the cluster forbids that, keep retry delays well below the \
-             retention",
+            "Kafka may delete pending retries, because the retry topic's retention is too low; set its \
+             `retention.ms` to 30 days and its `retention.bytes` to -1 (see `docs/brokers/kafka.md`)",
         ),
     ];
     risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk))

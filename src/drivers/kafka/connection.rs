@@ -376,7 +376,7 @@ impl<T: Send + Sync> Context<T> {
         let (user, password) = login.user_and_password()?;
         client
             .sasl_set_credentials(&user, &password)
-            .map_err(|_| invalid("the user name or password contains a NUL character"))
+            .map_err(|_| invalid("the user name or password contains a NUL character; remove it"))
     }
 }
 

@@ -259,9 +259,8 @@ impl Session<'_> {
         for detail in context.signals.take_resets() {
             tracing::warn!(
                 target: LOG, detail,
-                "Kafka has probably deleted records before the group read them; raise the topic's \
-                 `retention.ms` (a committed offset past the end, or a corrupt batch, also causes this \
-                 warning)"
+                "Kafka has probably deleted records before the group read them, so the group's offset was \
+                 reset; to avoid losing records, raise the topic's `retention.ms`"
             );
         }
         for (topic, rewrite) in context.signals.take_rewrites() {
@@ -302,7 +301,8 @@ impl Session<'_> {
             return Ok(());
         }
         let text = format!(
-            "a record batch was corrupt, but intact when read again: {}; check the network",
+            "a record batch arrived corrupt, but was intact when read again: {}; check the network \
+             connection to the brokers",
             batch.reason
         );
         Err(Error::new(ErrorKind::Other, "receive").with_message(text))
@@ -325,7 +325,8 @@ impl Session<'_> {
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
                 let (group, cause) = (&self.shared.main.group, code.unwrap_or(Code::Unknown));
-                tracing::warn!(target: LOG, group, error = %Escaped(&cause), "a fetch request failed");
+                tracing::warn!(target: LOG, group, error = %Escaped(&cause), "a fetch request failed, so \
+                    records may be delayed; retrying");
             }
             _ => return Err(error),
         }

@@ -10,10 +10,11 @@ use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
-const GAPS: &str = "are stalled, because the commit metadata can track only about 1,000 unfinished records; \
-    if these are retries waiting in the process, create the retry topic and grant access to it";
-const WITHHELD: &str = "are not delivering their records; check for a missing leader, a quota, or a \
-    transaction that a producer has left open";
+const GAPS: &str = "are stalled until earlier records finish, because windlass can track only about 1,000 \
+    unfinished records per partition; if retries are waiting in memory, create the retry topic and grant \
+    access to it";
+const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
+    exceeded quota, or a transaction that a producer has left open";
 const DELAYS: &str = "are paused, because too many retries are waiting, so further retries may be late; add \
     partitions to the retry topic";
 
@@ -54,15 +55,17 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     if all.is_empty() {
         findings.warn(
             "pattern",
-            "no topic matches the pattern; check the pattern, and that the user has the `Describe` \
-             permission on the topics",
+            "no topic matches the pattern, so nothing is being consumed; check the pattern, and that the \
+             user has the `Describe` permission on the topics",
         );
     }
     if let Some(error) = all.iter().find_map(|input| lock(&input.destinations().refusal).clone()) {
         let cause = error.message().unwrap_or_default();
         findings.warn(
             "retries",
-            format!("retries will wait in this process, because the retry topic cannot be used: {cause}"),
+            format!(
+                "retries will wait in this process's memory, because the retry topic cannot be used: {cause}"
+            ),
         );
     }
     if let Some(text) = about_partitions(DELAYS, |feed| feed.partitions_that(Partition::has_too_many_delays))
@@ -102,9 +105,9 @@ fn describe_corruption(
 
 fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
     Some(format!(
-        "to skip the corrupt batch and lose its records, wait for the earlier records to finish, stop the \
-         consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
-         {}:{partition} --to-offset {}`",
+        "a corrupt batch is blocking a partition; to skip it and lose its records, let earlier records \
+         finish, stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group \
+         {:?} --topic {}:{partition} --to-offset {}`",
         topic.group, topic.name, corruption.end?
     ))
 }

@@ -121,7 +121,7 @@ impl Login {
         let expires_at = jwt::expiry(&text).unwrap_or(now + LIFETIME);
         let lifetime = expires_at.duration_since(now).map_err(|_| {
             Error::new(ErrorKind::Unauthorized, "connect")
-                .with_message("the token has expired; get a new one")
+                .with_message("the OAuth token has expired; get a new one")
         })?;
         Ok(Token { text, renew_at: now + lifetime / 2, expires_at })
     }
@@ -132,8 +132,8 @@ impl Login {
             AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
         result.recv_timeout(LIMIT).map_err(|_| {
             let text =
-                "the credentials function panicked, or the Tokio runtime that opened the broker is blocked \
-                 or has shut down";
+                "failed to get the credentials; check that the credentials function does not panic, and that \
+                 the Tokio runtime that opened the broker is still running and is not blocked";
             Error::new(ErrorKind::Other, "connect").with_message(text)
         })?
     }

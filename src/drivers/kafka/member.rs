@@ -153,8 +153,8 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
     }
     tracing::info!(
         target: LOG, topic = feed.topic.name, max_members,
-        "this topic shares a group member with other topics, so its partitions may be spread unevenly across \
-         processes; raise `max_members` to avoid that"
+        "the topic shares a group member with other topics, so its partitions may be spread unevenly across \
+         processes; for an even spread, raise `max_members` in the URL"
     );
     members.iter().min_by_key(|member| lock(&member.shared.roster).attached)
 }
@@ -231,7 +231,8 @@ impl Member {
             let group = &self.shared.first.group;
             tracing::warn!(
                 target: LOG, group,
-                "still waiting for the consumer group to assign partitions after 60 s"
+                "still waiting for the consumer group to assign partitions after 60 s, so nothing is being \
+                 consumed yet; check whether another group member is delaying the rebalance"
             );
         }
         self.shared.failure().map_or(Ok(()), Err)

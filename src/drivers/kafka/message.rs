@@ -55,9 +55,9 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
         headers";
     const PARTITION: &str = "records with a key are partitioned as the Java client would do it, so different \
         keys that shared a partition may end up in different ones";
-    const AGE: &str = "a record's timestamp is reset to the current time if the record is older than half of \
-        the topic's `retention.ms`, if that setting cannot be read, or if the topic uses `LogAppendTime`; \
-        the original is kept in the `windlass-timestamp` header";
+    const AGE: &str = "a copied record may get the current time as its timestamp, so that Kafka does not \
+        delete it as too old; the original timestamp is kept in the `windlass-timestamp` header (see \
+        `docs/brokers/kafka.md`)";
     match command {
         Copying::Redrive => vec![RETRY_TOPIC],
         Copying::Move | Copying::Import => vec![PARTITION, AGE],

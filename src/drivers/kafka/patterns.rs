@@ -48,8 +48,8 @@ impl Patterns {
             Err(error) if inspector.stop.is_cancelled() => return Err(error),
             Err(error) if self.is_first_mention(name) => tracing::warn!(
                 target: LOG, topic = name, error = %Escaped(Chain(&error)),
-                "skipping a topic that matches the pattern, but cannot be read; ignore this if it is another \
-                 group's retry topic"
+                "skipping a topic that matches the pattern, because it is named like a retry topic and could \
+                 not be read to confirm that; checking again at the next metadata refresh"
             ),
             Err(error) => {
                 tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")

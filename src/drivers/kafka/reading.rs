@@ -122,8 +122,10 @@ impl Reading {
             if self.feed.is_committed() { Ok(()) } else { flushed }
         });
         let timeout = || {
-            Error::new(ErrorKind::Timeout, "leave group")
-                .with_message("the group coordinator did not respond")
+            Error::new(ErrorKind::Timeout, "leave group").with_message(
+                "the group coordinator did not respond, so other members may not get this process's \
+                 partitions until its session expires",
+            )
         };
         left.await.ok_or_else(timeout)?
     }

@@ -51,8 +51,8 @@ pub(super) async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copie
         if Replicas::of(clients, topic).await.is_some_and(|own| own.count < count) {
             tracing::warn!(
                 target: LOG, topic = topic.name, wanted = count,
-                "this retry or dead-letter topic has fewer replicas than the main topic; add replicas with \
-                 `kafka-reassign-partitions`"
+                "the retry or dead-letter topic has fewer replicas than the main topic, so a broker failure \
+                 is more likely to lose its records; add replicas with `kafka-reassign-partitions`"
             );
         }
     }

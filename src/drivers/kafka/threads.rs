@@ -137,5 +137,6 @@ pub(super) fn cannot_spawn(error: std::io::Error) -> Error {
 }
 
 pub(super) fn panicked() -> Error {
-    Error::new(ErrorKind::Other, "call Kafka").with_message("the Kafka client thread panicked")
+    Error::new(ErrorKind::Other, "call Kafka")
+        .with_message("the Kafka client thread panicked; this is a bug, please report it")
 }

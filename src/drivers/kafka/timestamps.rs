@@ -40,7 +40,8 @@ impl Timestamps {
                         tracing::warn!(
                             target: LOG, topic, error = %Escaped(&error),
                             "failed to read the topic's retention settings, so copied records get the \
-                             current time as their timestamp"
+                             current time as their timestamp; the original timestamp is kept in the \
+                             `windlass-timestamp` header"
                         );
                         Duration::ZERO
                     }

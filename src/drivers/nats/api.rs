@@ -263,8 +263,14 @@ impl Api<'_> {
             error: Option<Refusal>,
         }
         let reply = self.session.send(self.operation, subject, headers, body).get().await?;
-        let unreadable =
-            |error| self.error(ErrorKind::Other, "the reply is not from JetStream").with_source(error);
+        let unreadable = |error| {
+            self.error(
+                ErrorKind::Other,
+                "the reply is not from JetStream; check `api_prefix` in the URL, and that no other \
+                 application replies on the same subject",
+            )
+            .with_source(error)
+        };
         match serde_json::from_slice::<Outcome>(&reply.body).map_err(unreadable)?.error {
             Some(refusal) => Err(refusal.into_error(self.operation)),
             None => serde_json::from_slice(&reply.body).map_err(unreadable),

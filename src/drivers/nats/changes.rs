@@ -22,8 +22,8 @@ pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: boo
             Key::Number(if is_delivered { -sequence } else { sequence })
         }
         _ => Key::Fixed(
-            "the stream was created by another application, or other consumers may read it; change its \
-             messages with `nats stream`",
+            "windlass does not change messages in a stream that was created by another application, or that \
+             other consumers may read; use the `nats stream` commands instead",
         ),
     }
 }
@@ -76,7 +76,10 @@ async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, seque
     let reply = api.session.unless_silent(LIMIT, reply).await;
     reply
         .ok_or_else(|| {
-            api.error(ErrorKind::Timeout, "the JetStream consumer has no leader, or did not respond")
+            api.error(
+                ErrorKind::Timeout,
+                "the JetStream consumer has no leader, or did not respond; try again",
+            )
         })?
         .map(|_| true)
 }

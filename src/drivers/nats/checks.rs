@@ -181,7 +181,9 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     };
     let name = &stream.name;
     let fault = if !stream.is_own() || stream.is_claim() {
-        "was not created by `create_queue`; use a queue that was".into()
+        "was not created by `create_queue`, so it cannot store dead letters or redriven messages; choose \
+         another queue, and create it with `create_queue`"
+            .into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
         "is stored in memory, so it will lose its messages when the server stops; delete it, and create it \
          again with `create_queue`"
@@ -190,7 +192,8 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
         fault.into()
     } else if size(stream) < size(origin) {
         format!(
-            "has a lower message size limit than stream \"{}\"; raise its `max_msg_size` to {}",
+            "has a lower message size limit than stream \"{}\", so it would reject large messages; raise its \
+             `max_msg_size` to {}",
             origin.name,
             size(origin)
         )
@@ -278,7 +281,8 @@ fn needs_oldest(consumer: &Consumer, stream: &Stream) -> bool {
 /// Adds the warnings for a stream that gets copies of the messages in `origin`.
 pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
     let replicas = format!(
-        "has fewer replicas than stream \"{}\"; raise its `num_replicas` to {}",
+        "has fewer replicas than stream \"{}\", so a server failure is more likely to lose its messages; \
+         raise its `num_replicas` to {}",
         origin.name, origin.num_replicas
     );
     let faults = [

@@ -152,9 +152,8 @@ impl Durable {
 
     /// Returns an error unless the consumer is known to deliver bodies. Fetching then stops until it has been read.
     pub(super) async fn check_bodies(&self, session: &Arc<Session>) -> Result<()> {
-        let text = "messages are arriving without bodies, and the JetStream consumer's configuration cannot \
-                    be read; turn off `headers_only`, and check that the user is allowed to request \
-                    consumer info";
+        let text = "messages are arriving without bodies; turn off `headers_only` on the JetStream consumer, \
+            and allow the user to request consumer info, so that windlass can check that setting";
         let unknown = Error::new(ErrorKind::Unsupported, "receive").with_message(text);
         match self.read_briefly(session, "receive").await {
             Ok(Some(found)) if found.config.headers_only => checks::may_fetch(&found, self.is_own),

@@ -58,7 +58,8 @@ fn forbidden(operation: &'static str, text: String) -> Error {
 
 /// Returns the error for the status 503: the request has reached no stream, consumer or server.
 pub(super) fn no_responders(operation: &'static str) -> Error {
-    let text = "the stream or its consumer was deleted, or has no leader";
+    let text = "the stream or its consumer was deleted, or has no leader; check with `nats stream info` and \
+        `nats consumer info`";
     Error::new(ErrorKind::NotFound, operation).with_message(text)
 }
 
@@ -72,8 +73,8 @@ pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error
 /// Returns the error for a key that belongs to no stored message. NATS 2.10 keeps the key of a message that has failed.
 pub(super) fn reserved_key(operation: &'static str) -> Error {
     Error::new(ErrorKind::Refused, operation).with_transient(true).with_message(
-        "the stream has reserved this deduplication key for an earlier message that it has not stored; try \
-         again (on NATS 2.10, after the duplicate window has ended)",
+        "the message was not stored, because an earlier publish with the same deduplication key failed or is \
+         still in progress; try again later (NATS 2.10 blocks the key until the duplicate window ends)",
     )
 }
 

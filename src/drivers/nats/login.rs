@@ -42,9 +42,12 @@ impl Login {
     /// Signs the challenge of the server, if there is a key.
     pub(super) fn sign(mut self, nonce: &str) -> Result<Self> {
         if let Some(key) = &self.key {
-            let signature = key
-                .sign(nonce.as_bytes())
-                .map_err(|_| invalid("failed to sign the server's nonce with the key in the `creds` file"))?;
+            let signature = key.sign(nonce.as_bytes()).map_err(|_| {
+                invalid(
+                    "failed to sign the login request with the key in the `creds` file; create the file \
+                     again with `nsc generate creds`",
+                )
+            })?;
             self.sig = URL_SAFE_NO_PAD.encode(signature);
         }
         Ok(self)

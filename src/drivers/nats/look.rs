@@ -65,7 +65,11 @@ impl Lookout {
             Err(error) if !look.is_first && error.kind() == ErrorKind::Refused => {
                 findings.warn(
                     "settings",
-                    format!("failed to check the stream and consumer settings: {}", Chain(&error)),
+                    format!(
+                        "failed to check the stream and consumer settings; still consuming, but unsafe \
+                         changes to them may go unnoticed: {}",
+                        Chain(&error)
+                    ),
                 );
             }
             read => read?,
@@ -156,7 +160,8 @@ impl Lookout {
             let stream = &durable.stream;
             let text = format!(
                 "the consumer of redrive stream \"{stream}\" has a shorter `ack_wait` than the main \
-                 consumer, which shortens the lease; raise its `ack_wait`{reason}"
+                 consumer, so all messages get the shorter lease; raise the redrive consumer's \
+                 `ack_wait`{reason}"
             );
             findings.warn("redrive lease", text);
         }

@@ -60,13 +60,13 @@ pub(super) fn group(message: &Message) -> Option<&str> {
 }
 
 /// The caveat of every copy.
-pub(super) const MOVED_HEADERS: &str = "in each copy, `Nats-Msg-Id` and other `Nats-` headers move into the \
-    `windlass-properties` header; otherwise, the server would act on them again and drop the copy as a duplicate";
+pub(super) const MOVED_HEADERS: &str = "`Nats-Msg-Id` and other `Nats-` headers move into the \
+    `windlass-properties` header, so that the server does not drop a copied message as a duplicate";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; if the \
-                           stream has other readers or its own subjects, redriven messages go to a separate \
-                           stream that only windlass reads";
+    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; for a \
+        stream that other applications use, redriven messages go to a separate stream that only windlass \
+        reads";
     if command == Copying::Export { Vec::new() } else { vec![MOVED_HEADERS, SUBJECT] }
 }
 

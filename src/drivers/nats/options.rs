@@ -19,7 +19,7 @@ pub(super) const DEFAULT_PORT: u16 = 4222;
 /// The start of the subjects of the API, in the account and the domain of the connection.
 pub(super) const LOCAL_API: &str = "$JS.API";
 
-const FORM: &str = "write `nats://[user:password@]host[:port]`";
+const FORM: &str = "use a URL such as `nats://localhost:4222`";
 
 /// The checked settings of a broker.
 pub(super) struct Options {
@@ -42,7 +42,9 @@ impl Options {
     pub(super) fn new(mut endpoint: Endpoint) -> Result<Self> {
         endpoint.lease = endpoint.lease.map(|lease| lease.min(LONGEST_WAIT));
         if let Some(lease) = endpoint.lease.filter(|lease| *lease < SHORTEST_LEASE) {
-            return Err(invalid(format!("a lease of {lease:?} is too short; use at least 1 s")));
+            return Err(invalid(format!(
+                "a lease of {lease:?} is too short; use at least 1 s (`lease_ms=1000`)"
+            )));
         }
         let url = &mut endpoint.url;
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(DEFAULT_PORT)).collect();

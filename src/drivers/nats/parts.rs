@@ -84,8 +84,10 @@ pub(super) async fn read(
     if sequences.len() == listed.len() {
         return Ok((message, sequences));
     }
-    let cause =
-        Cause::new("unreadable").with_detail("a part of this large message was deleted from its stream");
+    let cause = Cause::new("unreadable").with_detail(
+        "this large message is incomplete, because it was stored in parts and one part was deleted from the \
+         stream",
+    );
     let letter = DeadLetter { cause, attempts: attempt, queue: place.queue.into(), at: SystemClock.wall() };
     Ok((DeadLetter::mark_pending(letter.write_to(&message)), sequences))
 }

@@ -100,8 +100,8 @@ impl Publisher {
             .await
             .ok_or_else(|| {
                 let text =
-                    "the message was not sent, because the server did not report the stream's duplicate \
-                     window in time; check that the server is running";
+                    "the message was not sent, because the request for the stream's deduplication settings \
+                     timed out; check that the server is running, and try again";
                 Error::new(ErrorKind::Timeout, "publish").with_message(text).with_context("queue", queue)
             })??;
         // For a stream with other subjects, the publish has the better error.
@@ -138,9 +138,8 @@ impl Publisher {
             if !found.is_own() || !found.allow_msg_schedules {
                 return Err(Error::new(ErrorKind::Unsupported, "publish after a delay").with_message(
                     format!(
-                        "stream \"{stream}\" does not support delayed messages; they need \
-                         `allow_msg_schedules`, which `create_queue` enables on NATS 2.12 or later, unless \
-                         `max_bytes` is set"
+                        "stream \"{stream}\" does not support delayed messages; use a new queue, and create \
+                         it with `create_queue` on NATS 2.12 or later, without `max_bytes` in the URL"
                     ),
                 ));
             }
@@ -346,8 +345,8 @@ impl Publisher {
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => {
                 match session.has_peers() {
                     true => Ok(Error::new(ErrorKind::Refused, "publish").with_message(format!(
-                        "stream \"{stream}\" has no leader, does not exist, or does not accept this subject; \
-                         try again, or check the stream's name"
+                        "stream \"{stream}\" did not receive the message, possibly because it has no leader; \
+                         try again, and if this persists, check the stream's name and subjects"
                     ))),
                     false => Err(unroutable(None)),
                 }
@@ -375,7 +374,8 @@ fn no_queue(found: Option<Stream>) -> Error {
         return Error::new(ErrorKind::Unroutable, "publish");
     };
     Error::new(ErrorKind::Invalid, "publish").with_message(format!(
-        "stream \"{name}\" has its own subjects; publish to one of them with `publish_to`"
+        "stream \"{name}\" has its own subjects, so its name alone is not enough to publish; choose one of \
+         its subjects with `publish_to`"
     ))
 }
 

@@ -125,8 +125,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing; create it with `create_queue`, because the source \
-                         failed to create it: {reason}"
+                        "queue \"{queue}\" is missing; create it with `create_queue` (the source failed to \
+                         create it automatically: {reason})"
                     ))
                 })?
             }
@@ -138,8 +138,8 @@ impl Queue {
 
 /// Returns the error for a claim or a subscription whose consumer is gone.
 pub(super) fn lost(operation: &'static str, queue: &str) -> Error {
-    let text = "the JetStream consumer for this exclusive queue was deleted; if its lease expired because \
-                this process froze, raise `lease_ms`";
+    let text = "this process has lost the exclusive queue, because the queue's JetStream consumer expired or \
+        was deleted; if the process froze for longer than the lease, raise `lease_ms`";
     Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
 }
 
@@ -249,7 +249,8 @@ pub(super) fn check_deletion(stream: &Stream) -> Result<()> {
         return Ok(());
     }
     let text = format!(
-        "stream \"{}\" was created by another application; delete it with `nats stream rm`",
+        "stream \"{}\" was created by another application, so windlass will not delete it; use `nats stream \
+         rm`",
         stream.name
     );
     Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(text))

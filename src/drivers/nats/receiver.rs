@@ -227,8 +227,12 @@ impl Receiver {
     }
 
     async fn convert(&self, api: Api<'_>, batch: &Arc<Batch>, frame: Frame) -> Result<(Message, Token)> {
-        let numbers = Numbers::of(&frame)
-            .ok_or_else(|| api.error(ErrorKind::Other, "the message's ack subject has an unknown format"))?;
+        let numbers = Numbers::of(&frame).ok_or_else(|| {
+            api.error(
+                ErrorKind::Other,
+                "the message cannot be acked, because its JetStream ack subject has an unknown format",
+            )
+        })?;
         let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
         let (batch, leased_at) = (Arc::clone(batch), Mutex::new(batch.asked_at));
         let delivered = Delivered { batch, frame, numbers, parts, is_copied: false.into(), leased_at };

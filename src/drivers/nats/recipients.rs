@@ -68,9 +68,9 @@ impl State {
                 target: LOG,
                 stream,
                 error = %Escaped(&error),
-                "the user lacks the permission to check the owner of a claimed queue, so if that owner \
-                 crashes, published messages will be confirmed but lost; grant the permission that \
-                 the error names"
+                "cannot check whether the exclusive queue's owner is still running, so messages published \
+                 after it crashes may be lost without an error; grant the NATS user the permission shown in \
+                 the `error` field"
             );
         } else {
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");

@@ -141,7 +141,8 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
             Some(found) if is_claim && !found.is_claim() => return Ok(false),
             Some(found) if found.retention != "interest" => {
                 let text = format!(
-                    "stream \"{stream}\" was not created by `subscribe`; delete it, or use another topic"
+                    "stream \"{stream}\" already exists, but was not created by `subscribe`; delete the \
+                     stream, or use another topic"
                 );
                 return Err(api.error(ErrorKind::Unsupported, text));
             }

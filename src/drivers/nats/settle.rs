@@ -196,7 +196,10 @@ impl Settler<'_> {
             Action::DeadLetter(letter) => Step::Copy(Some(letter)),
             // A nak cannot carry the cause, so the handler would get the message again.
             Action::Retry { message, .. } if DeadLetter::pending(message).is_some() => {
-                return keep("the dead-letter queue refused the message");
+                return keep(
+                    "the dead-letter queue refused the message, so the message will wait in memory for \
+                     another try",
+                );
             }
             Action::Retry { .. } if is_last_delivery() => {
                 return keep(
@@ -247,8 +250,8 @@ impl Settler<'_> {
             return Ok(message);
         }
         let cause = Cause::new(LAST_DELIVERY).with_detail(
-            "the message reached the consumer's `max_deliver`, so the server would have dropped it when it \
-             was requeued",
+            "the message was dead-lettered instead of requeued, because it reached the consumer's \
+             `max_deliver` and the server would have dropped it; set `max_deliver` to -1",
         );
         let (attempts, queue) = (token.numbers.deliveries, names.queue.clone());
         Ok(DeadLetter { cause, attempts, queue, at: SystemClock.wall() }.write_to(&message))
@@ -279,9 +282,10 @@ impl Settler<'_> {
         });
         join_all(Vec::from_iter(acked)).await;
         let unconfirmed = || {
-            Err(self
-                .api()
-                .error(ErrorKind::Timeout, "the JetStream consumer has no leader, or did not respond"))
+            Err(self.api().error(
+                ErrorKind::Timeout,
+                "the JetStream consumer has no leader, or did not respond, so the message may be redelivered",
+            ))
         };
         commands
             .iter()

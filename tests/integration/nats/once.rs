@@ -105,8 +105,8 @@ async fn a_cluster_reports_a_duplicate_only_if_it_has_stored_the_first_message()
     match publish(&broker, "", "a").await {
         Ok(published) => assert_eq!(published, Published::New),
         // NATS 2.10 keeps the key, and calls the next message a duplicate.
-        refused => assert!(
-            assert_error(refused, ErrorKind::Refused, "reserved this deduplication key").is_transient()
-        ),
+        refused => {
+            assert!(assert_error(refused, ErrorKind::Refused, "the same deduplication key").is_transient())
+        }
     }
 }

@@ -78,8 +78,8 @@ pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &Cancellat
                 request_timeout = clients.cluster.options.longest_request_timeout();
                 tracing::warn!(
                     target: LOG, group = %Escaped(&shared.first.group), ?request_timeout,
-                    "offset commits are timing out; rejoining the group with a longer request timeout; to \
-                     use that timeout from the start, set `socket.timeout.ms`"
+                    "offset commits are timing out; rejoining the group with a longer request timeout, which \
+                     causes a rebalance; to avoid this in future, raise `socket.timeout.ms`"
                 );
             }
             Err(End::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
@@ -369,7 +369,7 @@ impl Session<'_> {
             (_, ErrorKind::Other) => {
                 tracing::warn!(
                     target: LOG, error = %Escaped(Chain(&error)),
-                    "a consumer group request failed"
+                    "a consumer group request failed, so records may be delayed; retrying"
                 )
             }
             _ => self.shared.fail(error),
@@ -387,8 +387,8 @@ impl Session<'_> {
         if self.shared.failure().is_none() {
             tracing::warn!(
                 target: LOG, group = self.shared.first.group,
-                "another group member has the same `group.instance.id`; waiting for its session to expire, \
-                 in case it has crashed"
+                "another group member has the same `group.instance.id`, which is normal just after a crash; \
+                 waiting for its session to expire; if this persists, give each process a unique id"
             );
         }
         refusal.with_transient(true)

@@ -19,7 +19,7 @@ pub(in crate::drivers::kafka) fn set_token(
 ) -> Result<()> {
     let refused = || {
         Error::new(ErrorKind::Unauthorized, "connect")
-            .with_message("the token has expired, or is not printable ASCII; get a new one")
+            .with_message("the OAuth token has expired, or is not printable ASCII; get a new one")
     };
     let text = CString::new(&*token.text).map_err(|_| refused())?;
     let mut extensions: Vec<_> = token.extensions.iter().map(|part| part.as_ptr()).collect();
