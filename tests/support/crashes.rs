@@ -124,7 +124,7 @@ pub async fn check_removed(broker: &Broker, url: &str, queue: &str, key: Option<
     let mut child = Child::start_with("mixed::child_that_aborts", &arguments, |command| {
         command.env("WINDLASS_POISON_IDS", "another,killer-00");
     });
-    while !child.receive().await.expect("the child survives").contains("poison_message") {}
+    while !child.receive().await.expect("the child survives").contains("cause=poison_message") {}
     assert!(child.stop().await.success());
     let letters = broker.browse(&format!("{queue}.dlq"), 10).await.unwrap();
     assert_eq!(Vec::from_iter(letters.iter().map(Message::id)), ["killer-00"]);

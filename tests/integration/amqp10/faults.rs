@@ -30,7 +30,11 @@ async fn errors_name_the_fix_and_hide_the_password() {
     let (node, broker) = broker_with("errors").await;
     let port = node.amqp_port();
     for (url, kind, text) in [
-        (format!("amqp10://guest:secret@127.0.0.1:{port}/"), ErrorKind::Unauthorized, "password"),
+        (
+            format!("amqp10://guest:secret@127.0.0.1:{port}/"),
+            ErrorKind::Unauthorized,
+            "check the credentials",
+        ),
         (format!("amqp10://127.0.0.1:{port}/missing"), ErrorKind::NotFound, "missing"),
         ("amqp10://guest:secret@host:port".to_owned(), ErrorKind::Invalid, "port"),
         ("amqp10://guest:secret@localhost:1?colour=1".to_owned(), ErrorKind::Invalid, "`colour`"),

@@ -163,7 +163,7 @@ async fn revoke(service: &Service<'_>, parameters: &str, resources: &str) -> Str
     edit("--add --allow-principal User:* --operation All").await;
     let (mut drill, second) = service.start(parameters, Busy).await;
     drill.stops(edit("--add --deny-principal User:* --operation Read")).await;
-    drill.names("allow `Read`").await;
+    drill.names("grant `Read`").await;
     edit("--remove --deny-principal User:* --operation Read").await;
     second.finish(drill).await
 }

@@ -148,9 +148,9 @@ async fn only_a_refusal_by_a_quota_is_blamed_on_it() {
 
     gate.limit(4, TOO_MANY);
     let opened = bounded("connect", windlass::open(&url("r00t:s3cr3t-2", "startup_timeout_ms=0"))).await;
-    assert_fails(opened, Unauthorized, "password");
+    assert_fails(opened, Unauthorized, "check the credentials");
 
     let broker = windlass::open(&url(ROOT, "group=blame")).await.unwrap();
     gate.limit(0, Refusal::Text("Authentication failed for r00t-quota-throttler"));
-    assert_fails(broker.stats("blame").await, Unauthorized, "password");
+    assert_fails(broker.stats("blame").await, Unauthorized, "check the credentials");
 }

@@ -74,7 +74,7 @@ async fn a_source_names_each_missing_permission_and_stores_nothing() {
         for permission in needed {
             secured.run(&format!("withdraw each {permission}"));
             let words: Vec<_> = permission.split(' ').collect();
-            let fix = format!("allow `{}` on the {} {:?}", words[0], words[1], words[2]);
+            let fix = format!("grant `{}` on the {} {:?}", words[0], words[1], words[2]);
             let (known, opened) = (logs.count(&fix), broker.source("each").await);
             if permission.ends_with(".retry") {
                 opened.unwrap().close().await.unwrap();
@@ -129,7 +129,7 @@ async fn a_source_reports_a_withdrawn_permission_until_it_is_back() {
             secured.kafka.fill("back.back.retry", 0..1, 1).await;
         }
         let error =
-            assert_fails(bounded("the source fails", source.receive()).await, Refused, "allow `Read`");
+            assert_fails(bounded("the source fails", source.receive()).await, Refused, "grant `Read`");
         assert!(error.is_transient());
         secured.run(&format!("allow back {permission}"));
         until("the source recovers without a record", async || {
@@ -152,10 +152,10 @@ async fn a_record_stays_while_its_dead_letter_is_forbidden() {
     let source = broker.source("stays").await.unwrap();
     secured.run("withdraw stays Write topic stays.");
     let settled = source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await;
-    assert_fails(settled, Refused, "allow `Write`");
+    assert_fails(settled, Refused, "grant `Write`");
     // The source may be trying to store the record as a retry instead.
     if let closed @ Err(_) = source.close().await {
-        assert_fails(closed, Refused, "allow `Write`");
+        assert_fails(closed, Refused, "grant `Write`");
     }
     assert_eq!(broker.stats("stays").await.unwrap().ready, 1);
     secured.run("allow stays Write topic stays.");

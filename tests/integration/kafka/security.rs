@@ -102,7 +102,11 @@ async fn each_mechanism_accepts_only_the_right_password_and_logs_no_login() {
         broker.create_queue("mechanisms").await.unwrap();
         broker.publish("mechanisms", "lamp").await.unwrap();
         broker.close().await.unwrap();
-        assert_fails(open(&secured.url("tls", "r00t:s3cr3t-2", &parameters)).await, Unauthorized, "password");
+        assert_fails(
+            open(&secured.url("tls", "r00t:s3cr3t-2", &parameters)).await,
+            Unauthorized,
+            "check the credentials",
+        );
     }
     open(&secured.url("login", "", "sasl.username=r00t&sasl.password=s3cr3t")).await.unwrap();
     assert!(logs.text().contains("SCRAM"));
@@ -113,7 +117,7 @@ async fn each_mechanism_accepts_only_the_right_password_and_logs_no_login() {
 async fn a_wrong_password_is_reported_behind_many_lines_for_a_slow_log() {
     let url = Secured::shared().await.url("login", "r00t:s3cr3t-2", "debug=all");
     let _guard = log_to(SlowLog);
-    assert_fails(open(&url).await, Unauthorized, "password");
+    assert_fails(open(&url).await, Unauthorized, "check the credentials");
 }
 
 /// Takes as long for a line as a logger on a busy machine.

@@ -53,7 +53,7 @@ async fn each_topic_of_a_list_has_its_own_retries_and_dead_letters() {
     assert_fails(broker.delete_queue(both).await, Invalid, "needs a single topic");
     assert_fails(broker.source("list-a.dlq,list-b").await, Invalid, "open it separately");
     assert_fails(broker.source("list-a,^list-b").await, Invalid, "contains a pattern");
-    assert_fails(broker.source("list-a,").await, Invalid, "invalid topic name");
+    assert_fails(broker.source("list-a,").await, Invalid, "not a valid topic name");
     let error = assert_fails(broker.source("list-a,list-x,list-y").await, NotFound, "\"list-x\"");
     assert!(error.to_string().contains("\"list-y\""), "{error}");
 }

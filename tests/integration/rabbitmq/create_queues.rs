@@ -103,7 +103,7 @@ async fn a_deployment_for_another_virtual_host_is_refused() {
     let error = connect(node, node.uri().replace(node.vhost(), "%2f"), Deployment::new("pipeline-other"))
         .await
         .unwrap_err();
-    let text = r#"the deployment uses the virtual host "pipeline-other", but the URL uses "/"; use the same one in both"#;
+    let text = r#"the `Deployment` uses the virtual host "pipeline-other", but the URL uses "/"; use the same virtual host in both"#;
     assert_eq!((error.kind(), error.message()), (ErrorKind::Invalid, Some(text)));
     assert!(!exists(node, "vhosts/pipeline-other").await);
 }

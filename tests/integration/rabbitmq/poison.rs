@@ -109,7 +109,7 @@ async fn the_logged_id_of_a_killer_without_one_also_matches_its_copies() {
     let mut child = Child::start_with("mixed::child_that_aborts", &[&url, queue, ""], |command| {
         command.env("WINDLASS_POISON_IDS", &id);
     });
-    while !child.receive().await.expect("the child survives").contains("poison_message") {}
+    while !child.receive().await.expect("the child survives").contains("cause=poison_message") {}
     assert!(child.stop().await.success());
     until_ready(&broker, "classic-unnamed.dlq", 1).await;
 }
