@@ -81,8 +81,8 @@ impl Broker {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 vec![format!(
-                    "failed to check whether queue \"{queue}\" has a TTL, so the messages that you send \
-                     there might expire; start its consumers first (cause: {})",
+                    "the messages that you send to queue \"{queue}\" might expire if it has a TTL; to be \
+                     safe, start its consumers first; the TTL check failed: {}",
                     Chain(&error)
                 )]
             }

@@ -135,12 +135,15 @@ impl Settings {
                 if name.starts_with("TLS") || name.starts_with("SSL") {
                     let error =
                         Error::new(ErrorKind::Invalid, "read settings").with_context("variable", variable);
-                    return Err(error
-                        .with_message("unknown environment variable; see `Settings` for the valid names"));
+                    return Err(error.with_message(
+                        "unknown environment variable; for the valid names, see the API docs \
+                            of `Settings`",
+                    ));
                 }
                 tracing::warn!(
                     variable,
-                    "ignoring an unknown environment variable; see `Settings` for the valid names"
+                    "ignoring an unknown environment variable; for the valid names, see the API docs of \
+                     `Settings`"
                 );
             }
         }

@@ -179,7 +179,8 @@ impl Announcer<'_> {
             tracing::warn!(
                 queue,
                 reason = reason.name(),
-                "the consumer is throttled: {} (see `docs/poison_messages.md`)",
+                "the consumer is throttled: {}; this consumer will resume by itself afterwards (see \
+                 `docs/poison_messages.md`)",
                 Escaped(explanation)
             );
         }
@@ -234,7 +235,19 @@ impl Announcer<'_> {
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
                 format!(
-                    "{}; its id is logged just before it runs (see `docs/poison_messages.md`)",
+                    "{}; the consumer will speed up by itself afterwards; the message's id is logged just \
+                     before it runs (see `docs/poison_messages.md`)",
+                    reason.explanation()
+                )
+            }
+            StallReason::CircuitOpen => format!(
+                "{} after repeated failures; the consumer will resume by itself when a trial call succeeds \
+                 (see `docs/outages.md`)",
+                reason.explanation()
+            ),
+            StallReason::NotReady => {
+                format!(
+                    "{}; the consumer will resume by itself when the service is ready",
                     reason.explanation()
                 )
             }
@@ -300,7 +313,11 @@ impl Announcer<'_> {
         // It has the reason of the status, whose line does not say that healthy routes wait, too.
         let is_congested = next.is_some_and(|stall| stall.detail == CONGESTED);
         if self.alarms.raise_if(is_congested, Trouble::Congestion, now) {
-            tracing::warn!(queue, reason = StallReason::SuspectedOutage.name(), "{CONGESTED}");
+            tracing::warn!(
+                queue,
+                reason = StallReason::SuspectedOutage.name(),
+                "{CONGESTED} (see `docs/outages.md`)"
+            );
         }
         if next.map(|stall| stall.reason) != self.stall.map(|(reason, _)| reason) {
             self.end_stall(&progress, now);
@@ -342,9 +359,19 @@ impl Announcer<'_> {
         let reason = stall.reason.name();
         match stall.reason {
             StallReason::RateLimit => {
-                tracing::info!(queue, reason, "the consumer is stalled and has made {}", Escaped(stall))
+                tracing::info!(
+                    queue,
+                    reason,
+                    "the consumer is stalled and has made {} (see `docs/outages.md`)",
+                    Escaped(stall)
+                )
             }
-            _ => tracing::warn!(queue, reason, "the consumer is stalled and has made {}", Escaped(stall)),
+            _ => tracing::warn!(
+                queue,
+                reason,
+                "the consumer is stalled and has made {} (see `docs/outages.md`)",
+                Escaped(stall)
+            ),
         }
     }
 

@@ -203,8 +203,8 @@ fn of_message(
             tracing::warn!(
                 queue = &*control.queue, headers = ?Vec::from_iter(message.headers().names()),
                 "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` \
-                 has no effect; check the key function; to use a header of any type as the key, use \
-                 `header_key`"
+                 has no effect; check the key function (if the key is in a header, use `header_key`, which \
+                 also reads non-string headers)"
             );
         }
     }

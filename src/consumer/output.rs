@@ -25,12 +25,16 @@ fn bare_name<T>() -> &'static str {
 fn find_harm(output: &str) -> Option<&'static str> {
     if output.contains(bare_name::<Forward>()) {
         Some(
-            "the messages in the returned `Forward` are never published; wrap the handler in `Forward::with`",
+            "the handler returns a `Forward`, but its messages are never published; wrap the handler in \
+             `Forward::with`",
         )
     } else if output.contains(bare_name::<Result<(), ()>>()) {
-        Some("an `Err` inside the `Ok` is ignored; return that error with `?`, or handle it in `on_result`")
+        Some(
+            "the handler returns a nested `Result`, and `Ok(Err(..))` counts as a success; return the \
+            inner error with `?`, or handle it in `on_result`",
+        )
     } else if output.contains(bare_name::<tokio::task::JoinHandle<()>>()) || output.contains("::Future<") {
-        Some("the returned future or task is never awaited; add `.await`")
+        Some("the handler returns a future or task that is never awaited; add `.await` in the handler")
     } else {
         None
     }
@@ -41,7 +45,7 @@ pub(crate) fn warn_about_output(queue: &str, output: &str) {
     if let Some(harm) = find_harm(output) {
         tracing::warn!(
             target: LOG, queue, output,
-            "every `Ok` result is acked and its value is discarded, so {}", Escaped(harm)
+            "messages may be acked although their work is not done: {}", Escaped(harm)
         );
     }
 }
@@ -74,8 +78,9 @@ impl OutputCheck {
             self.warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue, output = type_name::<O>(),
-                    "`default_on_result` acked an `Ok` whose value may contain an error or unfinished work; \
-                     handle every `Ok` in your `on_result`, and return `Settlement::Ack` only for a success"
+                    "messages may be acked although their work is not done: the handler's `Ok` value can \
+                     hold an error or a future, which `default_on_result` ignores; check that value in your \
+                     `on_result` before you ack"
                 )
             });
         }

@@ -97,8 +97,14 @@ impl StallReason {
                  waiting for a retry"
             }
             Self::RateLimit => "the rate limit does not allow another handler call yet",
-            Self::Requeued => "messages are being requeued again and again",
-            Self::Source => "receiving or settling messages is failing or hanging",
+            Self::Requeued => {
+                "the handler's results keep requeuing messages, and none is acked; fix the \
+                cause, or retry them with a delay"
+            }
+            Self::Source => {
+                "requests to the broker (receive, ack or nack) are failing or hanging; check \
+                the broker and the network"
+            }
             Self::Blocked => "the broker is not delivering messages (the source is blocked)",
             Self::SharedLimit => "the store that holds the shared rate limit is failing or not responding",
         }

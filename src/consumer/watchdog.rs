@@ -29,9 +29,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
 /// The detail of a stall by [`Congestion`].
-pub(super) const CONGESTED: &str = "the prefetch is full of ordered messages for a failing route, so the \
-    other routes have to wait; fix the failing route, give it its own queue, or raise `max_prefetch` and \
-    `max_prefetch_bytes`";
+pub(super) const CONGESTED: &str = "healthy routes are being held up, because one route is failing and its \
+    messages, which must stay in order, have filled the prefetch; fix that route's handler, give it its own \
+    queue, or raise `max_prefetch` and `max_prefetch_bytes`";
 
 pub(super) struct Watchdog {
     /// The `timeout` of the consumer. A call within it is no stall.

@@ -151,11 +151,12 @@ impl Exit {
         let delay = DELAYS.delay(self.returns(message).filter(|_| grows).unwrap_or(1), 0);
         tracing::warn!(
             target: LOG, queue = self.source.queue_name(), id = message.id(), ?delay,
-            "a loop over the stream ended without settling a redelivered message, so the message is being \
-             postponed; to retry and eventually dead-letter a failing message, pass its result to `settle`"
+            "a loop over the delivery stream ended without settling a redelivered message, so the message \
+             is being postponed; if processing fails, pass the error to `StreamDelivery::settle`, which \
+             retries and eventually dead-letters the message"
         );
         let cause = Cause::new(Message::DROPPED)
-            .with_detail("a loop over the stream ended without settling this message");
+            .with_detail("a loop over the delivery stream ended without settling this message");
         Nack::requeue_after(delay, cause)
     }
 
@@ -164,9 +165,9 @@ impl Exit {
         if self.returns(message) != Some(0) {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(),
-                "a loop over the stream ended without settling a message, which was requeued and can block \
-                 the queue if this repeats; to retry and eventually dead-letter a failing message, pass its \
-                 result to `settle`"
+                "a loop over the delivery stream ended without settling a message, which was requeued and \
+                 can block the queue if this repeats; if processing fails, pass the error to \
+                 `StreamDelivery::settle`, which retries and eventually dead-letters the message"
             );
         }
     }

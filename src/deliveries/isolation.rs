@@ -51,7 +51,8 @@ impl Isolation {
         while let Some(other) = self.neighbours.excluded_by() {
             limited_warn!(
                 self.exclusions, self.now(), target: LOG, queue = self.tracker.source.queue_name(),
-                "the stream is throttled: {} (see `docs/poison_messages.md`)",
+                "the delivery stream is throttled: {}; deliveries will resume by themselves afterwards (see \
+                 `docs/poison_messages.md`)",
                 Escaped(explain_suspect_of(&other))
             );
             self.release(Vec::new()).await;

@@ -100,8 +100,9 @@ impl Tracker {
         if returns == 2 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = cause.code(),
-                "a message was requeued again, so it will be postponed for longer each time; to retry and \
-                 eventually dead-letter a failing message, pass its result to `settle`"
+                "a message was requeued again, so it will be postponed for longer each time; if processing \
+                 fails, pass the error to `StreamDelivery::settle`, which retries and eventually \
+                 dead-letters the message"
             );
         }
         if returns == 1 { nack } else { Nack::requeue_after(DELAYS.delay(returns - 1, 0), cause.clone()) }
@@ -117,8 +118,9 @@ impl Tracker {
         if beyond == 1 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = nack.cause().code(),
-                "a message has been redelivered {FREE_RETRIES} times without a delay, and may be looping; to \
-                 retry and eventually dead-letter a failing message, pass its result to `settle`"
+                "a message has been redelivered {FREE_RETRIES} times without a delay, and may be looping; \
+                 if processing fails, pass the error to `StreamDelivery::settle`, which retries and \
+                 eventually dead-letters the message"
             );
         }
         match nack {

@@ -192,7 +192,8 @@ impl<D: Driver> Shared<D> {
                 }
                 Call::DeadLetter => "cannot dead-letter a message, but it is not lost; retrying in 30 s",
                 Call::Look => {
-                    "a check of the queue failed, so the source may be unable to receive messages; retrying"
+                    "a check of the queue failed, and new messages may not arrive until the error \
+                     is resolved; retrying"
                 }
             };
             tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));

@@ -70,7 +70,8 @@ impl Clarity {
             return error;
         }
         let text = format!(
-            "the details are hidden, because the URL is ambiguous and they may quote the password; {ENCODE}"
+            "the URL is ambiguous, because it has an `@` after the host; {ENCODE}; the original error is \
+             hidden, as it may quote the password"
         );
         Error::new(error.kind(), error.operation()).with_transient(error.is_transient()).with_message(text)
     }

@@ -141,7 +141,14 @@ impl ConnectRequest {
             ConnectionEvent::Connected { .. } | ConnectionEvent::Unblocked => {
                 tracing::info!(target: LOG, "{}: {event}", self.scheme(), event = Escaped(&event));
             }
-            _ => tracing::warn!(target: LOG, "{}: {event}", self.scheme(), event = Escaped(&event)),
+            ConnectionEvent::Lost { .. } => tracing::warn!(
+                target: LOG, "{}: {event}; windlass will reconnect automatically",
+                self.scheme(), event = Escaped(&event)
+            ),
+            ConnectionEvent::Blocked { .. } => tracing::warn!(
+                target: LOG, "{}: {event}; free memory or disk space on the broker to unblock it",
+                self.scheme(), event = Escaped(&event)
+            ),
         }
         if let Some(on_event) = &self.0.endpoint.on_event {
             on_event(event);

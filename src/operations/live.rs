@@ -239,9 +239,9 @@ impl WaitingMessages {
         let survey = self.broker.survey(&self.queue, &self.options).await?;
         Ok(survey.stats.in_flight.filter(|count| survey.hides_retries && *count > 0).map(|count| {
             format!(
-                "{count} unacked messages are not included, because the broker cannot tell waiting retries \
-                 from messages in flight; to include the retries, pause the consumers for one lease period \
-                 and try again"
+                "some retries may be left out: the broker counts them among its {count} unacked messages, \
+                 which this command skips; to include them, pause the consumers, wait for the lease to \
+                 expire (30 s by default, 60 s on SQS), and try again"
             )
         }))
     }

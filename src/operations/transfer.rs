@@ -214,7 +214,7 @@ impl Transfer {
             "the destination is ordered by key, and moved messages are added at the end, so they will run \
              after the messages with the same key that are already there"
         } else if self.from.keeps_order(&self.queue).await {
-            "the destination is not ordered by key, so the moved messages may run out of order"
+            "the destination is not ordered by key, so the moved messages may be handled in the wrong order"
         } else {
             return;
         };

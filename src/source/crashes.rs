@@ -140,16 +140,16 @@ pub(crate) fn announce(
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
-            "a possible poison message is about to run alone; it was in flight during many restarts; if the \
-             process crashes now, dead-letter the message by setting the environment variable `{POISON_IDS}` \
-             to its id (see `docs/poison_messages.md`)"
+            "a possible poison message is about to run alone, because it was in flight during many \
+             restarts; if the process crashes now, dead-letter the message by setting the environment \
+             variable `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
-                "a possible poison message is about to run alone; this queue cannot count crashes; if the \
-                 process crashes now, dead-letter the message by setting the environment variable \
-                 `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
+                "a possible poison message is about to run alone; if the process crashes now, windlass \
+                 cannot count the crash on this queue, so dead-letter the message by setting the \
+                 environment variable `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
             );
             // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
             if broker.exact_attempts {

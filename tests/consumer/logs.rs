@@ -137,7 +137,7 @@ async fn warnings_behind_on_result<O: Send + 'static>(output: fn() -> O) -> usiz
         other => default_on_result(other),
     });
     let lines = lines(&bench, || consumer.start()).await;
-    lines.iter().filter(|line| line.starts_with("WARN") && line.contains("every `Ok`")).count()
+    lines.iter().filter(|line| line.starts_with("WARN") && line.contains("messages may be acked")).count()
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     ("`bind` or `declare`", "`windlass create --topology`"),
     ("`declare`", "use `windlass create --topology` to declare"),
     ("`Connector::management_api`", "`--admin-url`"),
+    ("the API docs of `Settings`", "`windlass --help`"),
     ("`Settings`", "`windlass --help`"),
     ("`Admin::apply`", "applying the deployment from the service's code"),
     ("`Admin::ca`", "`--admin-ca-file`"),

@@ -77,7 +77,8 @@ const GLOBAL: &str = "Global options";
 #[derive(Debug, Parser)]
 #[command(name = "windlass", version, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
-    /// Broker URL, such as redis://localhost. Must not contain a password [default: $WINDLASS_URL]
+    /// Broker URL, such as redis://localhost. If the URL contains a password, set WINDLASS_URL instead
+    /// [default: $WINDLASS_URL]
     #[arg(long, global = true, help_heading = GLOBAL)]
     url: Option<String>,
 
@@ -120,8 +121,8 @@ struct Source {
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
-    /// How producers store the message body. On Redis: in one field (`field:NAME`) or as `all-fields`. On SQS: in an
-    /// `sns` or `event-bridge` envelope
+    /// Where to find the message body. On Redis, pass `field:NAME` to read one field, or `all-fields` to read them all.
+    /// On SQS, pass `sns` or `event-bridge` to unwrap an SNS or EventBridge envelope
     #[arg(long, global = true, value_name = "FORMAT", value_parser = parse_body)]
     body: Option<Body>,
 }
@@ -231,7 +232,8 @@ pub(crate) struct Relay {
     /// Outbox queue that your transactions write to, such as `outbox`
     pub(crate) queue: String,
 
-    /// URL of the destination broker. Must not contain a password [default: $WINDLASS_TO_URL]
+    /// URL of the destination broker. If the URL contains a password, set WINDLASS_TO_URL instead
+    /// [default: $WINDLASS_TO_URL]
     #[arg(long, value_name = "URL")]
     to_url: Option<String>,
 
@@ -248,7 +250,8 @@ pub(crate) struct Move {
     /// Queue to move messages to. Must already exist
     pub(crate) destination: String,
 
-    /// URL of the destination broker. Must not contain a password [default: $WINDLASS_TO_URL, or the same broker]
+    /// URL of the destination broker. If the URL contains a password, set WINDLASS_TO_URL instead
+    /// [default: $WINDLASS_TO_URL, or the same broker]
     #[arg(long, value_name = "URL")]
     to_url: Option<String>,
 

@@ -78,7 +78,10 @@ fn end_request(group: &Group, number: u64) {
 
 /// Returns the reason why a member waits for the suspect of this queue.
 pub(crate) fn explain_suspect_of(queue: &str) -> String {
-    format!("a possible poison message in the queue {queue:?} is isolated and must run alone")
+    format!(
+        "this process also consumes the queue {queue:?}, where a possible poison message must run \
+        alone, so all other queues in the process have to wait"
+    )
 }
 
 /// The membership of one consumer or stream. Dropping it leaves the group.

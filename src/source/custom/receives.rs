@@ -158,7 +158,8 @@ impl Receives {
             let queue = self.source.queue_name();
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
-                "a pending `receive` call failed while the source was pausing or shutting down"
+                "a pending `receive` call failed while the source was pausing or shutting down; no action \
+                 is needed, because the broker will redeliver any message that the call had fetched"
             );
         }
         state.arrived.drain(..).filter_map(|(_, id)| self.take_receipt(id)).collect()

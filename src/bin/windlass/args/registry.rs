@@ -12,8 +12,9 @@ use super::{has_password, variable};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Schema registry options")]
 pub(crate) struct Registry {
-    /// Schema registry URL, used to show Avro and JSON Schema records as JSON. Must not contain a password. Set HTTP
-    /// headers in WINDLASS_REGISTRY_HEADERS, one `Name: value` per line [default: $WINDLASS_REGISTRY_URL]
+    /// Schema registry URL, used to show Avro and JSON Schema records as JSON. If the URL contains a password, set
+    /// WINDLASS_REGISTRY_URL instead. Set HTTP headers in WINDLASS_REGISTRY_HEADERS, one `Name: value` per line
+    /// [default: $WINDLASS_REGISTRY_URL]
     #[arg(long, global = true, value_name = "URL")]
     registry_url: Option<String>,
 
