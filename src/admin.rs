@@ -221,8 +221,8 @@ impl Admin {
         for conflict in &survey.conflicts {
             tracing::warn!(
                 conflict,
-                "a setting on the broker conflicts with the `Deployment`, and was left unchanged; resolve \
-                 the conflict manually"
+                "part of the `Deployment` was not applied, because it conflicts with the current settings \
+                 on the broker"
             );
         }
         Ok(survey.plan())

@@ -90,7 +90,9 @@ impl<'a> Survey<'a> {
         for (queue, policy) in &deployment.queues {
             let first = survey.steps.len();
             survey.queue_with_dead_letters(deployment, queue, policy).await?;
-            survey.spare(first, &format!("queue {queue:?}"), &["queues", vhost, queue]).await?;
+            survey
+                .spare(first, &format!("queue {queue:?}"), "other settings", &["queues", vhost, queue])
+                .await?;
         }
         Ok(survey)
     }
@@ -104,11 +106,13 @@ impl<'a> Survey<'a> {
     }
 
     /// Turns the steps from `first` on into a conflict, if `path` exists and is outside of the scope.
-    async fn spare(&mut self, first: usize, name: &str, path: &[&str]) -> Result<()> {
+    async fn spare(&mut self, first: usize, name: &str, difference: &str, path: &[&str]) -> Result<()> {
         if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
             let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
-            self.conflicts
-                .push(format!("{name} already exists and is left unchanged; `Admin::apply` would {steps}"));
+            self.conflicts.push(format!(
+                "{name} already exists with {difference}, and was left unchanged; if you want to update it, \
+                 `Admin::apply` will {steps}"
+            ));
         }
         Ok(())
     }
@@ -148,7 +152,7 @@ impl<'a> Survey<'a> {
             (Some(found), Some(password)) if !has_password(found, &password.0) => {
                 let body = json!({"password": password.0, "tags": found["tags"]});
                 self.step("change the password of the user".to_owned(), Request::put(["users", user], body));
-                self.spare(self.steps.len() - 1, "the user", &["users", user]).await?;
+                self.spare(self.steps.len() - 1, "the user", "another password", &["users", user]).await?;
             }
             (Some(_), _) => {}
         }
@@ -160,7 +164,7 @@ impl<'a> Survey<'a> {
         });
         let (first, path) = (self.steps.len(), ["permissions", self.vhost, user]);
         self.set("permissions of the user", path, wanted).await?;
-        self.spare(first, "the user", &path).await
+        self.spare(first, "the user", "other permissions", &path).await
     }
 
     /// Adds a step if something that can be replaced is missing or differs.
@@ -215,7 +219,13 @@ impl<'a> Survey<'a> {
         });
         let first = self.steps.len();
         self.queue(&dead_letters, retention).await?;
-        self.spare(first, &format!("queue {dead_letters:?}"), &["queues", self.vhost, &dead_letters]).await?;
+        self.spare(
+            first,
+            &format!("queue {dead_letters:?}"),
+            "other settings",
+            &["queues", self.vhost, &dead_letters],
+        )
+        .await?;
         self.binding(exchange, &dead_letters, queue).await?;
 
         let mut policy = json!({

@@ -70,9 +70,9 @@ impl Checks {
         {
             tracing::warn!(
                 target: LOG, queue, id = retry.id(),
-                "a retried message keeps its `expiration`, so the broker may drop it before the retry is \
-                 due; give the queue a dead-letter exchange to keep expired messages, or use `amqp://`, \
-                 where retries do not expire"
+                "the broker may drop a message before its retry is due, because a retried message keeps its \
+                 `expiration`; give the queue a dead-letter exchange to keep expired messages, or connect \
+                 with `amqp://`, where retries do not expire"
             );
         }
     }
@@ -151,13 +151,13 @@ async fn inspect_dead_letters(
     Ok(match node.try_writing(names::queue(&name)).await? {
         Access::Missing if is_chosen => return Err(missing(node.operation, &name)),
         Access::Missing if is_moved => Some(format!(
-            "dead-letter queue \"{name}\" does not exist; create it with `create_queue`; until then, the \
-             broker will hold dead letters where you cannot list them"
+            "dead-letter queue \"{name}\" does not exist, so the broker will hold dead letters internally, \
+             where you cannot list them; create it with `create_queue`"
         )),
         Access::Missing => Some(format!(
-            "dead-letter queue \"{name}\" does not exist yet; the first dead letter will create it, which \
-             needs the configure permission; to use another queue, set `dead_letter_queue` or \
-             `native_dead_letters`"
+            "dead-letter queue \"{name}\" does not exist yet, and windlass will need the configure \
+             permission to create it; create it now with `create_queue`, or choose another queue with \
+             `dead_letter_queue` or `native_dead_letters`"
         )),
         Access::Forbidden(_) if !is_moved => Some(format!(
             "dead letters will stay in their original queue, because the user lacks the permission to \

@@ -113,7 +113,7 @@ impl Shared {
             tracing::warn!(
                 target: "windlass::postgres", error = %Escaped(&error),
                 "the server refused `pg_notify`, so consumers in other processes will find new messages \
-                 only by polling, which adds a short delay"
+                 only by polling; this adds a short delay, but no messages are lost"
             );
         } else {
             tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not notify consumers");

@@ -184,9 +184,9 @@ impl Reader<'_> {
                 let (queue, error) = (self.queue, Chain(&error));
                 return tracing::warn!(
                     target: LOG, queue, error = %Escaped(&error),
-                    "failed to republish browsed messages to reset their delivery count; they stay in the \
-                     queue, but further browsing can make the broker drop them at the delivery limit; fix \
-                     the error before you browse again"
+                    "browsing again could make the broker drop messages at the delivery limit, because \
+                     windlass failed to reset the delivery count of the browsed messages; they are still in \
+                     the queue; fix the error before you browse again"
                 );
             }
         }

@@ -376,12 +376,14 @@ impl Subscription {
 
     /// LavinMQ counts deliveries only in a queue with a limit.
     fn warn_about_hidden_limit(&self) {
-        self.limit_warning.call_once(|| tracing::warn!(
-            target: LOG, queue = self.queue,
-            "the queue has a delivery limit that the source cannot read, so a few crashes could make the \
-             broker drop healthy messages; keep the limit above 5, and add the queue with its arguments to \
-             your topology (see `docs/brokers/rabbitmq.md`)"
-        ));
+        self.limit_warning.call_once(|| {
+            tracing::warn!(
+                target: LOG, queue = self.queue,
+                "a few crashes could make the broker drop healthy messages, because the queue has a delivery \
+                 limit that the source cannot read; keep the limit above 5, and declare the queue with its \
+                 exact arguments in your topology (see `docs/brokers/rabbitmq.md`)"
+            )
+        });
     }
 
     /// Returns true if the broker has ended the consumer because of `consumer_timeout`.
@@ -512,7 +514,7 @@ impl Drop for Subscription {
         if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
             let error = Chain(&error);
             tracing::warn!(
-                target: LOG, messages, error = %Escaped(error),
+                target: LOG, queue = self.queue, messages, error = %Escaped(error),
                 "the broker will redeliver the unsettled messages, because the channel was closed or the \
                  consumer was cancelled; some messages may be handled twice"
             );

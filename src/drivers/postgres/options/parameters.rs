@@ -82,7 +82,7 @@ impl Parameters {
         for (name, variable) in found {
             let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
             if let Some(reason) = all.reason_to_ignore(name, &value) {
-                let fix = format!("unset the variable, or add `{name}` to the URL");
+                let fix = format!("to stop this warning, unset the variable, or add `{name}` to the URL");
                 tracing::warn!(
                     target: "windlass::postgres",
                     "ignoring the environment variable `{variable}`, because {reason}; {fix}",

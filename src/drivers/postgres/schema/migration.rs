@@ -64,11 +64,11 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
     }
     let built = within(&SystemClock, HOUR, Box::pin(build_index(connection))).await;
     built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
-        error.with_context(
-            "step",
-            "building the index for keyed queues; other queues already work without it, so you can migrate \
-             again later",
-        )
+        let cause = error.message().map(|text| format!(": {text}")).unwrap_or_default();
+        error.with_message(format!(
+            "failed to build the index for keyed queues{cause}; other queues work without that index, so \
+             you can migrate again later"
+        ))
     })?;
     let has_changed = !matches!(found, Found::Current(_));
     let remaining_steps = remaining_steps(connection, has_changed).await?;

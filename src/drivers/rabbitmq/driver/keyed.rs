@@ -76,8 +76,9 @@ impl RabbitDriver {
         if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
-                "the queue looks like a keyed queue, but was not opened as one, so a deploy can reorder its \
-                 messages; call `create_keyed_queue` on this `Broker` before you open the source"
+                "restarting this consumer can reorder messages, because this process has not declared the \
+                 queue as keyed; call `create_keyed_queue` on this `Broker` before you open the source, \
+                 even though the queue already exists"
             ));
         }
     }
@@ -91,8 +92,8 @@ impl RabbitDriver {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
                 "repeated shutdowns can make the broker drop prefetched messages, because each shutdown \
-                 counts toward the queue's delivery limit; raise that limit (a queue created by \
-                 `create_keyed_queue` or `windlass create` needs no change)"
+                 counts toward the queue's delivery limit; raise that limit, or ignore this warning if the \
+                 queue was created by `create_keyed_queue` or `windlass create`"
             );
         }
     }

@@ -49,7 +49,8 @@ impl RabbitDriver {
                     "permission",
                     format!(
                         "the user has lost the read permission on the queue, so the source can stop \
-                         receiving messages at any time; grant the permission again: {}",
+                         receiving messages at any time; grant the permission again; the broker's refusal \
+                         was: {}",
                         Chain(&error)
                     ),
                 ),
@@ -59,7 +60,8 @@ impl RabbitDriver {
         let setup = self.setup();
         match setup.dead_letters.check(&self.client, operation).await {
             Err(error) if !is_first && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
-                findings.warn("dead letters", format!("dead letters have no destination: {}", Chain(&error)));
+                let cause = error.message().map_or_else(|| Chain(&error).to_string(), str::to_owned);
+                findings.warn("dead letters", format!("dead letters have no destination: {cause}"));
             }
             checked => checked?,
         }
