@@ -96,8 +96,8 @@ impl BullDriver {
         let id = job.id().to_owned();
         tracing::error!(
             target: LOG, id, error = %Escaped(Chain(error)),
-            "failed to add the job scheduler's next job; the current job is postponed for 10 s, because \
-             running it now would end the schedule"
+            "a scheduled job is postponed, because windlass failed to add the job scheduler's next job, \
+             without which the schedule would end; retrying in 10 s"
         );
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {

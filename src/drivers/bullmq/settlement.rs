@@ -155,8 +155,8 @@ fn report_blocked(queue: &Queue, job: &Job, step: &Step) {
     }
     tracing::warn!(
         target: LOG, queue, id,
-        "a parent job was acked but cannot complete, because one of its child jobs is unfinished; the \
-         parent job will be retried"
+        "a parent job will be retried although it was acked, because it cannot complete until all its child \
+         jobs have finished"
     );
 }
 

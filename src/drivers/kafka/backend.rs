@@ -75,8 +75,8 @@ impl Kafka {
         match within(&SystemClock, NAMESAKE_LIMIT, self.clients.publisher.look_up(queue, Role::Main)).await {
             Some(Ok(_)) => tracing::warn!(
                 target: LOG, queue,
-                "this queue name refers to the consumer group's dead letters, not to the existing topic of \
-                 the same name; to use that topic, append `:topic` to the name"
+                "using the consumer group's dead-letter queue, although a Kafka topic with the same name \
+                 exists; if you meant that topic, append `:topic` to the queue name"
             ),
             Some(Err(error)) if is_missing(&error) => {}
             // The call itself reports an outage.

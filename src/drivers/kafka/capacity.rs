@@ -16,15 +16,15 @@ const UNLIMITED: i64 = -1;
 const RETENTION_MS: &str = "retention.ms";
 const RETENTION_BYTES: &str = "retention.bytes";
 
-const NO_ROOM: &str = "the cluster's size limit leaves no room for the headers that windlass adds, so the \
-    largest records cannot be dead-lettered, and their retries will wait in memory; lower the main topic's \
+const NO_ROOM: &str = "records near the cluster's size limit cannot be dead-lettered, and their retries will \
+    wait in memory, because windlass adds headers to them; to leave room, lower the main topic's \
     `max.message.bytes` by 20%";
-const SHORT_RETENTION: &str = "the cluster does not allow a `retention.ms` of 30 days for the retry topic, \
-    so Kafka may delete pending retries; have the limit raised, or keep retry delays plus consumer downtime \
-    well below the retry topic's `retention.ms`";
-const LIMITED_BYTES: &str = "the cluster does not allow an unlimited `retention.bytes` for the retry topic, \
-    so Kafka will delete pending retries when a partition is full; have the limit raised, or set a circuit \
-    breaker so that an outage causes fewer retries";
+const SHORT_RETENTION: &str = "Kafka may delete pending retries after a long delay or downtime, because the \
+    cluster does not allow a `retention.ms` of 30 days for the retry topic; ask the cluster's administrator \
+    to raise it, or keep retry delays short";
+const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
+    cluster does not allow an unlimited `retention.bytes`; ask the cluster's administrator to raise it, or \
+    add a circuit breaker so that an outage causes fewer retries";
 
 /// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
 #[derive(Clone, Copy, PartialEq)]

@@ -213,8 +213,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "retries from before `topic_prefix` was set are waiting in the old retry topic, which this \
-             source does not read; run a source without `topic_prefix` until they are done"
+            "some retries are stuck in the old retry topic, which is no longer read now that `topic_prefix` \
+             is set; run one consumer without `topic_prefix` until they are done"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")
@@ -258,8 +258,8 @@ fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item
                 "the largest records may not fit into the retry topic, so their retries would wait in \
                  memory; make `max.message.bytes` 25% higher on the retry topic than on the main topic"
             } else {
-                "the largest records may not fit into the dead-letter topic, so they would stay in their \
-                 queue; make `max.message.bytes` 25% higher on the dead-letter topic than on the main topic"
+                "the largest records may not fit into the dead-letter topic, so dead-lettering them would \
+                 fail; make `max.message.bytes` 25% higher on the dead-letter topic than on the main topic"
             },
         ),
         (

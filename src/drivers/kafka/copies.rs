@@ -46,7 +46,8 @@ impl Copies {
             self.shortened_delay.call_once(|| {
                 tracing::warn!(
                     target: LOG, topic = topic.name,
-                    "shortened a retry delay to 7 days, which is the maximum on Kafka"
+                    "a message will be retried earlier than requested, because windlass limits a retry delay \
+                     to 7 days on Kafka"
                 );
             });
         }

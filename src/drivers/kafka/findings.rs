@@ -10,13 +10,12 @@ use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
-const GAPS: &str = "are stalled until earlier records finish, because windlass can track only about 1,000 \
-    unfinished records per partition; if retries are waiting in memory, create the retry topic and grant \
-    access to it";
+const GAPS: &str = "are stalled at the limit of about 1,000 unfinished records per partition, and will \
+    resume when earlier records finish; look for slow handlers, or for a warning that retries wait in memory";
 const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
     exceeded quota, or a transaction that a producer has left open";
-const DELAYS: &str = "are paused, because too many retries are waiting, so further retries may be late; add \
-    partitions to the retry topic";
+const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
+    partitions to that topic";
 
 /// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
 ///
@@ -34,7 +33,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     let blockages = [
         (
             "new topic",
-            refusal.map(|error| format!("a topic matches the pattern, but cannot be consumed: {error}")),
+            refusal.map(|error| format!("a topic that matches the pattern is not being consumed: {error}")),
         ),
         ("topic", fault.map(|error| format!("one of the source's topics cannot be consumed: {error}"))),
         ("corrupt", about_corruption(&readings, describe_corruption)),
@@ -59,12 +58,18 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
              user has the `Describe` permission on the topics",
         );
     }
-    if let Some(error) = all.iter().find_map(|input| lock(&input.destinations().refusal).clone()) {
+    let refused = all.iter().find_map(|input| {
+        let destinations = input.destinations();
+        let error = lock(&destinations.refusal).clone()?;
+        Some((destinations.topics.retries().name.clone(), error))
+    });
+    if let Some((topic, error)) = refused {
         let cause = error.message().unwrap_or_default();
         findings.warn(
             "retries",
             format!(
-                "retries will wait in this process's memory, because the retry topic cannot be used: {cause}"
+                "retries will wait in this process's memory until the retry topic {topic:?} can be used: \
+                 {cause}"
             ),
         );
     }
@@ -98,16 +103,16 @@ fn describe_corruption(
 ) -> Option<String> {
     Some(format!(
         "partition {partition} of topic {:?} has stopped at offset {}, because a record batch cannot be \
-         decoded: {}; make an intact replica the leader, or reset the group's offset past the batch",
+         decoded ({}); make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`)",
         topic.name, batch.offset, batch.reason
     ))
 }
 
 fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
     Some(format!(
-        "a corrupt batch is blocking a partition; to skip it and lose its records, let earlier records \
-         finish, stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group \
-         {:?} --topic {}:{partition} --to-offset {}`",
+        "a corrupt batch is blocking a partition; skipping the batch loses its records; to skip it, let \
+         earlier records finish, stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets \
+         --execute --group {:?} --topic {}:{partition} --to-offset {}`",
         topic.group, topic.name, corruption.end?
     ))
 }

@@ -102,8 +102,8 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     if !stored.is_empty() {
         tracing::warn!(
             target: LOG, topic = topic.name, partitions = ?Vec::from_iter(stored.keys()),
-            "some partitions have no committed offset and will be read from the beginning, because \
-             `auto.offset.reset=latest` applies only to new groups; to skip their existing records, set \
+            "partitions without a committed offset will be read from the beginning, because windlass applies \
+             `auto.offset.reset=latest` only to new groups; to skip old records in such partitions, set \
              `latest_applies_to=partition`"
         );
     }
@@ -135,8 +135,8 @@ impl Input {
         started.await.unwrap_or_else(|| {
             tracing::warn!(
                 target: LOG, topic = feed.topic.name,
-                "some partitions have no committed offset yet, so with `auto.offset.reset=latest`, a crash \
-                 or rebalance now would skip their new records; still trying to commit their starting offsets"
+                "still trying to commit the starting offsets of some partitions; until that succeeds, a \
+                 crash or rebalance could skip records, because of `auto.offset.reset=latest`"
             );
             Ok(())
         })

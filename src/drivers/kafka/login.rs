@@ -107,7 +107,8 @@ impl Login {
             (Err(error), Some(last)) => {
                 tracing::warn!(
                     target: LOG, error = %Escaped(Chain(&error)),
-                    "failed to renew the OAuth token; using the current one, which has not expired yet"
+                    "failed to renew the OAuth token; using the current one, which has not expired yet, and \
+                     retrying"
                 );
                 Ok(last)
             }

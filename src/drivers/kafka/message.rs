@@ -53,8 +53,8 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const RETRY_TOPIC: &str = "redriven records go to this group's retry topic, which only windlass reads, \
         so that other groups do not see them twice; their original key, partition and timestamp are kept in \
         headers";
-    const PARTITION: &str = "records with a key are partitioned as the Java client would do it, so different \
-        keys that shared a partition may end up in different ones";
+    const PARTITION: &str = "a copied record may land in a different partition than the original, because \
+        its key is hashed as in Kafka's Java client; records with the same key stay together";
     const AGE: &str = "a copied record may get the current time as its timestamp, so that Kafka does not \
         delete it as too old; the original timestamp is kept in the `windlass-timestamp` header (see \
         `docs/brokers/kafka.md`)";

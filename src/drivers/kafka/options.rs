@@ -382,8 +382,8 @@ fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Dura
     if chosen.is_some_and(|chosen| limit < chosen) {
         tracing::warn!(
             target: LOG, ?limit,
-            "`revoke_timeout_ms` is capped by `max.poll.interval.ms`, so a rebalance will cancel handlers \
-             earlier than configured; raise or remove `max.poll.interval.ms`"
+            "a rebalance will cancel running handlers sooner than `revoke_timeout_ms` specifies, because \
+             `max.poll.interval.ms` is too low; raise or remove `max.poll.interval.ms`"
         );
     }
     limit

@@ -107,9 +107,9 @@ impl Reading {
         }
         let error = closed.err().or_else(|| self.member.commit_failure());
         let error = error.unwrap_or_else(|| Error::new(ErrorKind::Other, "commit"));
-        let cause = error.message().map(|text| format!("{text}; ")).unwrap_or_default();
+        let cause = error.message().map(|text| format!(": {text}")).unwrap_or_default();
         Err(error.with_message(format!(
-            "{cause}the final offset commit failed, so finished records may be redelivered"
+            "the final offset commit failed, so finished records may be redelivered{cause}"
         )))
     }
 

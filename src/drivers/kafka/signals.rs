@@ -139,8 +139,8 @@ pub(super) fn warning_for(version: &str) -> Option<String> {
     (!TESTED_VERSIONS.contains(&version)).then(|| {
         format!(
             "windlass has not been tested with librdkafka {version}, and may skip records if a partition is \
-             truncated; update windlass, or pin `rdkafka-sys` to the version that ends with +{}",
-            TESTED_VERSIONS.join(" or +")
+             truncated; update windlass, or pin `rdkafka-sys` to a release that bundles librdkafka {}",
+            TESTED_VERSIONS.join(" or ")
         )
     })
 }

@@ -39,9 +39,9 @@ impl Timestamps {
                         let error = Chain(&error);
                         tracing::warn!(
                             target: LOG, topic, error = %Escaped(&error),
-                            "failed to read the topic's retention settings, so copied records get the \
-                             current time as their timestamp; the original timestamp is kept in the \
-                             `windlass-timestamp` header"
+                            "records copied to the topic get the current time as their timestamp, because \
+                             windlass failed to read the topic's retention settings; no action is needed, as \
+                             the original timestamp is kept in the `windlass-timestamp` header"
                         );
                         Duration::ZERO
                     }

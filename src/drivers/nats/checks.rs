@@ -94,7 +94,7 @@ fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
         ),
         (
             config.inactive_threshold > 0,
-            "will be deleted, along with its position, when no client is reading; remove its \
+            "will be deleted when no client is reading, and lose its position in the stream; remove its \
              `inactive_threshold`",
         ),
         (
@@ -163,7 +163,7 @@ pub(super) fn is_full(consumer: &Consumer) -> bool {
 pub(super) fn warn_of_ack_limit(consumer: &Consumer, is_blocked: bool, findings: &mut Findings) {
     let limit = consumer.config.max_ack_pending;
     let fault = format!(
-        "stops delivering new messages when {limit} are in flight or waiting for a retry; raise \
+        "stops delivering new messages when it has {limit} in flight or waiting for a retry; raise its \
          `max_ack_pending`"
     );
     if is_blocked {
@@ -227,7 +227,7 @@ pub(super) fn warn_of_stream(
     if stream.sealed && is_own {
         warn(
             "seal",
-            "is sealed, so it does not accept new messages; delete the queue when it is empty, and \
+            "is sealed, so it does not accept new messages; when the stream is empty, delete its queue and \
              create it again",
         );
     }
@@ -242,7 +242,7 @@ pub(super) fn warn_of_stream(
         if is_at_limit(stream, now) && needs_oldest(consumer, stream) {
             let fault = format!(
                 "is at or near its limits, so it will delete messages that consumer \"{}\" has not handled \
-                 yet; raise the limits, or add workers",
+                 yet; raise the stream's limits, or add workers",
                 consumer.name
             );
             warn("overrun", &fault);
@@ -288,7 +288,7 @@ pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findi
     let faults = [
         (
             stream.sealed,
-            "is sealed, so it does not accept new messages; delete the queue when it is empty, and \
+            "is sealed, so it does not accept new messages; when the stream is empty, delete its queue and \
              create it again",
         ),
         (stream.max_age > 0, "deletes old messages even if they have not been handled; remove its `max_age`"),
@@ -307,7 +307,7 @@ fn fault_of_limits(stream: &Stream) -> Option<&'static str> {
     let makes_room = (stream.max_msgs > 0 || stream.max_bytes > 0) && stream.discard != "new";
     if makes_room && stream.allow_msg_schedules {
         // The server refuses `discard: new` for such a stream.
-        Some("deletes old messages when it is full; remove its limits")
+        Some("deletes old messages when it is full; remove its limits (`max_msgs` and `max_bytes`)")
     } else if makes_room {
         Some("deletes old messages when it is full; set `discard: new`, or remove its limits")
     } else if stream.max_msgs_per_subject > 0 && !stream.discard_new_per_subject {

@@ -101,9 +101,9 @@ impl NatsDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "requeued messages may be redelivered out of order, because messages from an earlier \
-                 shutdown may still be waiting for redelivery; to avoid this, lower `max_prefetch`, or leave \
-                 more time between restarts"
+                "requeued messages may be redelivered out of order, because NATS first redelivers those left \
+                 over from an earlier shutdown; to avoid this, lower `max_prefetch`, or leave more time \
+                 between restarts"
             );
         }
     }

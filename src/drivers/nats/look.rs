@@ -66,8 +66,8 @@ impl Lookout {
                 findings.warn(
                     "settings",
                     format!(
-                        "failed to check the stream and consumer settings; still consuming, but unsafe \
-                         changes to them may go unnoticed: {}",
+                        "a periodic check of the stream and consumer settings failed; messages are still \
+                         being consumed, and windlass will repeat the check: {}",
                         Chain(&error)
                     ),
                 );
@@ -144,24 +144,24 @@ impl Lookout {
         let Some(durable) = receiver.redriven.as_ref().map(|puller| &puller.durable) else { return };
         if let Some(fault) = durable.fault() {
             return findings
-                .warn("redrive consumer", format!("redriven messages cannot be received: {fault}"));
+                .warn("redrive consumer", format!("redriven messages are not being delivered: {fault}"));
         }
         let wanted = receiver.main.durable.known().config.ack_wait;
         let (is_short, mut reason) = (|| durable.known().config.ack_wait < wanted, String::new());
         if is_short() && std::mem::replace(&mut *lock(&self.tried_lease), wanted) != wanted {
             match set_lease(Api { session, operation: "raise lease" }, &durable.stream, wanted).await {
                 Ok(()) => durable.refresh(session, "raise lease").await,
-                Err(error) => {
-                    reason = format!(", which windlass failed to do automatically: {}", Chain(&error))
-                }
+                Err(error) => reason = format!("; windlass tried to, but failed: {}", Chain(&error)),
             }
         }
         if is_short() {
-            let stream = &durable.stream;
+            let (stream, name) = (&durable.stream, &durable.name);
+            let (short, full) =
+                (durable.known().config.lease(), receiver.main.durable.known().config.lease());
             let text = format!(
-                "the consumer of redrive stream \"{stream}\" has a shorter `ack_wait` than the main \
-                 consumer, so all messages get the shorter lease; raise the redrive consumer's \
-                 `ack_wait`{reason}"
+                "all messages of this queue get a lease of only {short:?} instead of {full:?}, because \
+                 consumer \"{name}\" of stream \"{stream}\", which holds redriven messages, has a shorter \
+                 `ack_wait`; raise that `ack_wait` to {full:?}{reason}"
             );
             findings.warn("redrive lease", text);
         }

@@ -64,9 +64,8 @@ pub(super) const MOVED_HEADERS: &str = "`Nats-Msg-Id` and other `Nats-` headers 
     `windlass-properties` header, so that the server does not drop a copied message as a duplicate";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; for a \
-        stream that other applications use, redriven messages go to a separate stream that only windlass \
-        reads";
+    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; if other \
+        applications share the stream, redriven messages go to a separate stream that only windlass reads";
     if command == Copying::Export { Vec::new() } else { vec![MOVED_HEADERS, SUBJECT] }
 }
 

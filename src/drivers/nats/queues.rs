@@ -125,8 +125,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing; create it with `create_queue` (the source failed to \
-                         create it automatically: {reason})"
+                        "queue \"{queue}\" is missing; create it with `create_queue`; windlass tried to, but \
+                         failed: {reason}"
                     ))
                 })?
             }

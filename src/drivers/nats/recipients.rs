@@ -68,9 +68,9 @@ impl State {
                 target: LOG,
                 stream,
                 error = %Escaped(&error),
-                "cannot check whether the exclusive queue's owner is still running, so messages published \
-                 after it crashes may be lost without an error; grant the NATS user the permission shown in \
-                 the `error` field"
+                "messages published to this exclusive queue may be lost silently if its consumer crashes, \
+                 because the publisher lacks the permission to check on that consumer; grant the NATS user \
+                 the permission shown in the `error` field"
             );
         } else {
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");

@@ -80,8 +80,8 @@ impl Checks {
             );
         }
         if joined.is_ahead {
-            let text = "the consumer group's last delivered ID is in the future, so the group skips new \
-                        entries; move it back with `XGROUP SETID`";
+            let text = "the consumer group's last delivered ID is in the future, so new entries are not \
+                        delivered; move the ID back with `XGROUP SETID`";
             findings.block("position", text);
         }
         let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;
@@ -105,8 +105,8 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
             findings.warn(
                 "permissions",
                 format!(
-                    "messages can be received and acked, but other operations, such as retries, may \
-                         fail, because {text}"
+                    "retries and some other operations may fail, although receiving and acking still work, \
+                     because {text}"
                 ),
             );
             Ok(false)

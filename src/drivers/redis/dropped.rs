@@ -17,16 +17,16 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
     if let Some(first) = skipped {
         tracing::warn!(
             target: LOG, queue = name, group, first,
-            "the consumer group has skipped entries that windlass never acked, so they will not be \
-             delivered; to deliver them, move the group back with `XGROUP SETID`; to discard them, use \
-             `XDEL`"
+            "some stream entries will not be delivered, because the consumer group has skipped them; move \
+             the group back with `XGROUP SETID` to deliver them, or discard them with `XDEL` (see \
+             `docs/brokers/redis.md`)"
         );
     }
     if let Some(consumer) = deleted {
         tracing::warn!(
             target: LOG, queue = name, group, consumer,
-            "a windlass consumer was deleted from the group, so any messages that a crashed process left \
-             pending will not be redelivered; exclude windlass from cleanup jobs that run `XGROUP \
+            "messages left pending by a crashed process may never be redelivered, because a windlass \
+             consumer was deleted from the group; exclude windlass from cleanup jobs that run `XGROUP \
              DELCONSUMER` (see `docs/brokers/redis.md`)"
         );
     }
@@ -38,8 +38,8 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
         Some(reply) => {
             tracing::warn!(
                 target: LOG, queue = name, error = %Escaped(&reply),
-                "a periodic check for in-flight messages lost to `XGROUP DELCONSUMER` failed; other \
-                 messages are not affected, and windlass will repeat the check"
+                "failed to run the periodic check that restores pending messages after an `XGROUP \
+                 DELCONSUMER`; consuming continues, and windlass will repeat the check"
             );
         }
         None => {}

@@ -81,8 +81,9 @@ impl Limits {
         if is_new && let Some(omitted) = self.restrictions.admit(now) {
             tracing::warn!(
                 target: LOG, omitted = (omitted > 0).then_some(omitted), limit = %Escaped(name), key = %Escaped(pause_key),
-                "the user lacks the permission to read the shared limit's pause key, so this process will \
-                 keep running while the limit is paused; see the permissions in `docs/brokers/redis.md`"
+                "this process will ignore pauses of the shared limit, because the Redis user lacks the \
+                 permission to read the limit's pause key; grant access to that key (see \
+                 `docs/brokers/redis.md`)"
             );
         }
     }

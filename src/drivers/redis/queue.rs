@@ -145,8 +145,9 @@ impl Queue {
     pub(super) fn warn_of_growth(&self) {
         tracing::warn!(
             target: LOG, queue = self.name, key = self.stream.trim(),
-            "this stream was not created by `create_queue`, so windlass will not delete acked entries; trim \
-             the stream yourself, or set its `.trim` key to `yes` to let windlass delete them"
+            "the stream will keep growing: it was not created by `create_queue`, so windlass will not delete \
+             acked entries; trim the stream yourself, or let windlass delete them by setting the Redis key \
+             in the `key` field to `yes`"
         );
     }
 

@@ -55,7 +55,8 @@ fn warn(queue: &Queue, obstacle: &str) {
         None => tracing::warn!(
             target: LOG, queue = queue.name, key = queue.stream.trim(),
             "the dead-letter retention limits do not apply, because another application created this stream; \
-             trim the stream yourself, or set its `.trim` key to `yes` to apply them"
+             trim the stream yourself, or apply the limits by setting the Redis key in the `key` field to \
+             `yes`"
         ),
     }
 }

@@ -179,6 +179,7 @@ fn take_rest(url: &mut Url, forms: Forms) {
     if let Err(error) = url.refuse_unknown(forms.page).map_err(|error| url.clarity.conceal(error)) {
         // After a plain `&`, the rest of a password looks like a parameter.
         let reason = error.message().filter(|_| !has_pass);
-        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter in the URL");
+        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter in the URL; check its spelling, \
+            or remove it");
     }
 }

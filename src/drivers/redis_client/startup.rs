@@ -102,8 +102,8 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     if info.get::<String>("aof_enabled").as_deref() == Some("0") {
         // With the setting only in its file, Redis ignores its snapshot at the next start.
         let text = "AOF persistence is off, so Redis can lose messages when it restarts; enable it in your \
-                    provider's settings, or run `CONFIG SET appendonly yes` before you edit the \
-                    configuration file (editing only the file makes Redis restart empty)";
+                    provider's settings, or run `CONFIG SET appendonly yes` and only then edit the \
+                    configuration file (otherwise Redis restarts empty)";
         risks.push(("persistence", text));
     }
     if evicts(info, "allkeys") {

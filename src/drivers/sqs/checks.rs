@@ -122,7 +122,10 @@ impl Checks {
             }
             findings.warn(
                 "dead-letter queue",
-                format!("dead letters will stay in their original queue, because {text}"),
+                format!(
+                    "messages that should be dead-lettered will stay in their original queue, because \
+                    {text}"
+                ),
             );
         }
         if let Policy::Moves { receives: receives @ ..ATTEMPTS, .. } = known.settings.policy {
@@ -136,8 +139,9 @@ impl Checks {
         if known.is_blind {
             findings.warn(
                 "permissions",
-                "the user lacks the permission to read the queue's redrive policy, so windlass cannot keep \
-                 such a policy from dead-lettering healthy messages; allow `sqs:GetQueueAttributes`",
+                "if the queue has a redrive policy, SQS may dead-letter messages that were only prefetched \
+                 or requeued; allow `sqs:GetQueueAttributes`, so that windlass can read the policy and avoid \
+                 this",
             );
         }
         Ok(())
@@ -149,8 +153,9 @@ impl Checks {
             (&known.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
-                "received a message that was {oldest} s old, and SQS deletes messages after {limit} s, so \
-                 waiting messages may soon be lost; raise `MessageRetentionPeriod`, or add consumers"
+                "waiting messages may soon be lost, because SQS deletes messages after {limit} s, and one \
+                 was already {oldest} s old when it was received; raise `MessageRetentionPeriod`, or add \
+                 consumers"
             );
             findings.warn("retention", text);
         }
@@ -164,8 +169,9 @@ impl Checks {
             );
             findings.block("quota", text);
         } else if *ready >= NEAR_QUOTA && *in_flight > 0 && queue.name().is_fifo() {
-            let text = "SQS checks only the first 120,000 messages for an available message group, so later \
-                        groups are blocked; spread the messages over more groups";
+            let text = "SQS has stopped delivering, because it looks only at the first 120,000 messages of a \
+                        FIFO queue, and their message groups are all busy; spread the messages over more \
+                        groups";
             findings.block("groups", text);
         }
     }
@@ -180,8 +186,8 @@ fn log_changes(queue: &str, before: &Settings, now: &Settings) {
         let seconds = retention.as_secs();
         tracing::warn!(
             target: "windlass::sqs", queue, seconds,
-            "the queue's retention period was shortened, so SQS will delete messages that are older than \
-             the new period"
+            "the queue's retention period was shortened, so SQS will delete messages that are older than the \
+             new period; if that was a mistake, raise `MessageRetentionPeriod`"
         );
     }
     match &now.policy {

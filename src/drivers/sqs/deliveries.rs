@@ -252,8 +252,8 @@ impl Deliveries {
         let (id, error) = (copy.id(), Chain(&error));
         tracing::warn!(
             target: "windlass::sqs", queue, id, error = %Escaped(&error),
-            "failed to republish a message, which would have reset its receive count; the message is not \
-             lost, but a redrive policy may dead-letter it early; check that the consumer has \
+            "a redrive policy may dead-letter a message early, because windlass failed to republish the \
+             message to reset its receive count; nothing is lost; check that the consumer has \
              `sqs:SendMessage` on its own queue"
         );
         Some(delay)

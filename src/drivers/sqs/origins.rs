@@ -73,8 +73,8 @@ async fn only_source(queue: &Queue) -> Option<String> {
             let (queue, error) = (&queue.text, Chain(error));
             tracing::warn!(
                 target: "windlass::sqs", queue, error = %Escaped(&error),
-                "failed to find the original queue of dead letters that do not record one, so a redrive \
-                 will skip them; the lookup requires `sqs:ListDeadLetterSourceQueues`"
+                "a redrive will skip dead letters that do not record their original queue, because windlass \
+                 failed to look that queue up; check that the user has `sqs:ListDeadLetterSourceQueues`"
             );
             None
         }

@@ -150,8 +150,8 @@ impl Publisher {
         })?;
         let text = match DeadLetter::of(&sent) {
             None => {
-                "a dead letter is at the SQS size or attribute limit, so its cause could not be stored and \
-                 appears only in this log line"
+                "a message was dead-lettered without its cause, because it is at the SQS size or attribute \
+                 limit; the cause appears only in this log line"
             }
             Some(_) if copy::is_full(letter) => {
                 "a dead letter is at the SQS limit of 10 message attributes, so one attribute was moved \

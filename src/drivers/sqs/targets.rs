@@ -84,8 +84,8 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "the queue has two dead-letter queues, and only `{default}` is read while it has messages; to read \
-         the redrive policy's target instead, set the `dead_letter_queue` option to `{target}`",
+        "reading dead letters only from `{default}`, but the queue's redrive policy has a second dead-letter \
+         queue; to read that one, set the `dead_letter_queue` option to `{target}`",
         default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)

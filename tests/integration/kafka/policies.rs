@@ -58,7 +58,7 @@ async fn retry_and_dead_letter_topics_get_the_highest_limits_that_the_policy_all
         kafka.open("billing").await.create_queue(queue).await.unwrap();
         assert_eq!(limits(kafka, &format!("{queue}.billing.retry")).await, expected, "{queue}");
         assert_eq!(limits(kafka, &format!("{queue}.billing.dlq")).await[0], expected[0], "{queue}");
-        let fixes = ["`max.message.bytes` by 20%", "keep retry delays", "set a circuit breaker"];
+        let fixes = ["`max.message.bytes` by 20%", "keep retry delays", "add a circuit breaker"];
         assert_eq!(fixes.map(|fix| logs.count(fix)), warnings, "{queue}: {}", logs.text());
     }
 }

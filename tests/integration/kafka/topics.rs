@@ -141,7 +141,7 @@ async fn a_prefix_keeps_copies_out_of_the_patterns_of_other_groups() {
         source.close().await.unwrap();
         assert_eq!(broker.stats("stall.orders").await.unwrap().delayed, Some(1));
     }
-    assert_eq!(logs.count("run a source without `topic_prefix`"), 1);
+    assert_eq!(logs.count("run one consumer without `topic_prefix`"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -229,5 +229,5 @@ async fn a_consumer_whose_retries_fill_max_ack_pending_is_a_stall() {
     let source = open(&broker).await;
     nack_next(&source, Nack::retry_after(Duration::from_secs(3_600), "test")).await;
     source.close().await.unwrap();
-    assert_stalls(&broker, "raise `max_ack_pending`").await;
+    assert_stalls(&broker, "raise its `max_ack_pending`").await;
 }

@@ -163,7 +163,9 @@ async fn the_limits_of_a_consumer_are_followed_and_a_low_one_is_logged() {
             assert_eq!(ack_next(&source).await.body(), &format!("{number:0300}"), "{name}");
         }
     }
-    assert!(logs.text().contains("raise `max_ack_pending`") && logs.text().contains("ignoring `lease_ms`"));
+    assert!(
+        logs.text().contains("raise its `max_ack_pending`") && logs.text().contains("ignoring `lease_ms`")
+    );
 }
 
 #[tokio::test]

@@ -198,7 +198,7 @@ async fn a_dead_letter_queue_that_is_deleted_later_is_named() {
     // Only a source that is in use looks.
     tokio::select! {
         received = source.receive() => panic!("{received:?}"),
-        () = until("the queue is named", async || logs.count("dead letters will stay in their") == 1) => {}
+        () = until("the queue is named", async || logs.count("dead-lettered will stay in their") == 1) => {}
     }
 }
 

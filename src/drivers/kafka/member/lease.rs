@@ -36,8 +36,8 @@ pub(super) fn run(consumer: &Consumer, ended: &CancellationToken) {
         if is_expired && !was_expired {
             tracing::warn!(
                 target: LOG, group = %Escaped(&shared.first.group),
-                "the group coordinator did not respond within the session timeout; cancelling the running \
-                 handlers, because their partitions may be reassigned to other members"
+                "cancelling the running handlers, because the group coordinator did not respond within the \
+                 session timeout; their records will be redelivered; check the connection to the brokers"
             );
         }
         pause(TICK, ended);

@@ -387,8 +387,9 @@ impl Session<'_> {
         if self.shared.failure().is_none() {
             tracing::warn!(
                 target: LOG, group = self.shared.first.group,
-                "another group member has the same `group.instance.id`, which is normal just after a crash; \
-                 waiting for its session to expire; if this persists, give each process a unique id"
+                "not consuming yet, because another group member has the same `group.instance.id`; after a \
+                 crash, this ends when the old session expires; if it persists, give each process a unique \
+                 id"
             );
         }
         refusal.with_transient(true)
