@@ -99,7 +99,7 @@ impl fmt::Display for ErrorKind {
             Self::Stale => "the delivery is stale, the message will be delivered again",
             Self::Closed => "closed by this program",
             Self::NotFound => "not found",
-            Self::Unauthorized => "login refused; check the credentials",
+            Self::Unauthorized => "login refused",
             Self::Timeout => "timed out",
             Self::Invalid => "invalid",
             Self::Unsupported => "not supported by this broker",

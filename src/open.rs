@@ -138,7 +138,7 @@ impl Connector {
         if self.settings.host.is_none()
             && let Some(advice) = foreign::advise_lookalike(feature, &self.settings.url)
         {
-            return Err(unknown_url(advice));
+            return Err(malformed_url(advice));
         }
         match feature {
             "memory" => self.run(Dialect::STANDARD, crate::drivers::memory::connect).await,
@@ -183,7 +183,7 @@ impl Connector {
     async fn run_registered(self, scheme: &str) -> Result<Broker> {
         let url = self.settings.url.clone();
         let connect = schemes::find_registered(scheme)
-            .map_err(|error| foreign::advise(&url).map_or(error, unknown_url))?;
+            .map_err(|error| foreign::advise(&url).map_or(error, malformed_url))?;
         self.run(Dialect::STANDARD, |endpoint| async move {
             let first_connect = FirstConnect::new(&endpoint);
             let request = ConnectRequest::new(url, endpoint);
@@ -242,8 +242,8 @@ impl fmt::Debug for Connector {
     }
 }
 
-fn unknown_url(advice: &str) -> Error {
-    invalid(format!("unknown URL; {advice}"))
+fn malformed_url(advice: &str) -> Error {
+    invalid(format!("malformed URL; {advice}"))
 }
 
 fn invalid(text: impl Into<String>) -> Error {

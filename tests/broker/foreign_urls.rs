@@ -102,7 +102,7 @@ async fn a_url_with_commas_and_pairs_reaches_its_driver() {
         "sqlite:2027",
     ] {
         let error = refusal(Settings::new(text)).await;
-        assert!(!error.contains("unknown URL"), "{text}: {error}");
+        assert!(!error.contains("unknown URL") && !error.contains("malformed URL"), "{text}: {error}");
     }
 }
 

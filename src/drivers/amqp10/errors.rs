@@ -14,7 +14,7 @@ pub(super) fn not_opened(error: OpenError) -> Error {
     let fail = |kind| Error::new(kind, "connect");
     match error {
         OpenError::SaslError { .. } => {
-            fail(ErrorKind::Unauthorized).with_message("SASL authentication failed")
+            fail(ErrorKind::Unauthorized).with_message("SASL authentication failed; check the credentials")
         }
         OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
             "the server did not respond with AMQP 1.0; use `amqps10://` for a TLS port, or `amqp://` with \

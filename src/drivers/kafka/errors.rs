@@ -20,6 +20,9 @@ const QUOTA_PHRASES: [&str; 5] =
 const QUOTA: &str = "the broker's quota for new connections was exceeded; raise that quota, or start fewer \
     processes at the same time";
 
+/// The same for any other refusal of a login.
+const WRONG_LOGIN: &str = "check the credentials";
+
 thread_local! {
     /// The failed login that the current poll has just reported to its context.
     ///
@@ -135,7 +138,7 @@ impl<'a> Request<'a> {
             }
             // The request has waited for a connection whose login failed. Only a poll shows why.
             Code::Authentication => plain(ErrorKind::Disconnected),
-            Code::SaslAuthenticationFailed => plain(ErrorKind::Unauthorized),
+            Code::SaslAuthenticationFailed => plain(ErrorKind::Unauthorized).with_message(WRONG_LOGIN),
             Code::QueueFull | Code::GroupMaxSizeReached => plain(ErrorKind::Refused),
             Code::OperationTimedOut | Code::MessageTimedOut | Code::RequestTimedOut | Code::TimedOutQueue => {
                 plain(ErrorKind::Timeout)
@@ -186,7 +189,7 @@ pub(super) fn of_connection(code: Code, reason: &str, has_connected: bool) -> Op
             error(ErrorKind::Unauthorized, "; set `sasl.mechanism` to one that the broker supports")
         }
         // The text of the broker can name the user.
-        Code::Authentication => Error::new(ErrorKind::Unauthorized, "connect"),
+        Code::Authentication => Error::new(ErrorKind::Unauthorized, "connect").with_message(WRONG_LOGIN),
         Code::SSL if reason.contains("certificate verify failed") => {
             let first = crate::network::tls::trust_store_fix();
             permanent(&format!(

@@ -8,7 +8,7 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 use crate::error::{Error, ErrorKind};
 use crate::network::tls;
 
-const PASSWORD: &str = "the server refused the password";
+const PASSWORD: &str = "the server refused the password; check the credentials";
 const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";
 pub(super) const LOCKED_KEY: &str = "an open transaction is using the same deduplication key, or has locked \
                                      the queue; publish again after that transaction ends";
