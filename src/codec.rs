@@ -230,8 +230,8 @@ fn check_content_type(message: &Message, expected: &str) -> Result<(), BoxError>
         )
         .into()),
         Some(found) if without_parameters(found) != without_parameters(expected) => Err(format!(
-            "the content type is `{found}`, expected `{expected}`; correct the producer, or the \
-             `ContentType` codec"
+            "the content type is `{found}`, expected `{expected}`; change the type in the producer or in \
+             the `ContentType` codec"
         )
         .into()),
         Some(_) => Ok(()),

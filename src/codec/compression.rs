@@ -232,8 +232,8 @@ pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
     let is_unknown = !label.is_empty() && label != IDENTITY && Format::all_in(label).next().is_none();
     (is_unknown && str::from_utf8(body).is_err()).then(|| {
         format!(
-            "the body is not UTF-8, and its content encoding `{label:.40}` is not supported; send UTF-8, \
-             either uncompressed or compressed as gzip, deflate, zstd or lz4"
+            "the body is not UTF-8, and its content encoding `{label:.40}` is not supported; change the \
+             producer to use gzip, deflate, zstd, lz4 or plain UTF-8"
         )
     })
 }

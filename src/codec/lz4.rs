@@ -159,8 +159,8 @@ fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> 
     let length = usize::try_from(u32::from_le_bytes(*length))?;
     if length > block.len().saturating_mul(MAX_RATIO) {
         return Err(format!(
-            "the lz4 block has {} bytes, too few for its stated length of {length} bytes; check that the \
-             body is compressed",
+            "the lz4 block of {} bytes is too short to decompress to its stated length of {length} bytes; \
+             check that the producer compresses the body",
             block.len()
         )
         .into());

@@ -183,7 +183,8 @@ impl<R: Registry> Owners<R> {
             let error = Chain(&error);
             tracing::warn!(
                 target: LOG, error = %Escaped(&error),
-                "failed to remove the exclusive queues left by crashed processes; retrying later"
+                "failed to clean up expired exclusive queues; other queues are not affected, and windlass \
+                 will retry automatically"
             );
         }
     }

@@ -137,9 +137,9 @@ fn report_failure(queue: &str, state: &Mutex<State>, error: &Error) {
     if failures == FAILURES_TO_WARN {
         tracing::warn!(
             target: "windlass::source", queue = %Escaped(queue), error = %Escaped(Chain(error)),
-            "failed to record progress, so `windlass status` and the metrics omit this consumer's activity; \
-             messages are not affected; check the table `windlass.progress` (on SQLite, `windlass_progress`) \
-             for locks and permissions"
+            "failed to save this consumer's statistics for `windlass status` and the metrics; messages are \
+             not affected; check for locks or missing permissions on the table `windlass.progress` (SQLite: \
+             `windlass_progress`)"
         );
     } else {
         tracing::debug!(

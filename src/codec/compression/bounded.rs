@@ -21,8 +21,8 @@ pub(super) fn buffer(room: usize) -> Result<Vec<u8>, BoxError> {
 
 pub(super) fn too_large(max_bytes: usize) -> BoxError {
     format!(
-        "the decompressed body exceeds the limit of {max_bytes} bytes; send smaller messages, or raise \
-         `max_bytes` with the `Decompress` or `Lz4` codec"
+        "the decompressed body exceeds the limit of {max_bytes} bytes; send smaller messages, or use the \
+         `Decompress` or `Lz4` codec with a higher `max_bytes`"
     )
     .into()
 }

@@ -139,8 +139,8 @@ impl<S> State<S> {
                 if self.down_since.is_none() {
                     tracing::warn!(
                         target: LOG, error = %Escaped(Chain(&error)),
-                        "the schema registry is unavailable, so records with a new schema are postponed \
-                         until the registry is available again"
+                        "the schema registry is unavailable, so records whose schema is not cached yet are \
+                         postponed until the registry recovers"
                     );
                 }
                 let lasted = now.saturating_duration_since(*self.down_since.get_or_insert(now));

@@ -26,7 +26,7 @@ use crate::network::tls::trust_store_fix;
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const NO_REGISTRY: &str =
-    "check that the URL points to a schema registry; Apicurio needs a path such as `/apis/ccompat/v6`";
+    "check that the URL points to a schema registry (for Apicurio, add a path such as `/apis/ccompat/v6`)";
 
 /// The longest chain of schemas that refer to each other.
 const MAX_REFERENCE_DEPTH: usize = 32;

@@ -163,8 +163,8 @@ fn meaning<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str
     let mut names = outline.names_at(indexes);
     match (names.next(), names.next()) {
         (Some(first), Some(second)) => Err(format!(
-            "the message indexes {indexes:?} can mean `{first}` or `{second}`, because clients number nested \
-             message types differently; declare the message type at the top level of the `.proto` file"
+            "the message indexes {indexes:?} can mean `{first}` or `{second}`, depending on the Protobuf \
+             serializer; declare the message type at the top level of the `.proto` file"
         )),
         (name, _) => Ok(name),
     }

@@ -39,7 +39,8 @@ impl FirstConnect {
                     let error = Chain(&last_error);
                     tracing::warn!(
                         target: "windlass::broker::connect", error = %Escaped(&error),
-                        "cannot connect to the broker; retrying"
+                        "cannot connect to the broker at startup; check the URL and that the broker is \
+                         running; retrying"
                     );
                 }
                 attempt = attempt.saturating_add(1);

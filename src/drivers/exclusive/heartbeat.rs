@@ -86,8 +86,8 @@ impl<R: Registry> Heartbeat<R> {
                 let queue = term.ownership.name();
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(&error),
-                    "failed to renew the lease on the exclusive queue, which will be deleted if the lease \
-                     expires; retrying"
+                    "failed to renew the lease on the exclusive queue; retrying; if the lease expires \
+                     first, the queue and its messages will be deleted"
                 );
             }
             has_failed = refreshed.is_err();
@@ -147,8 +147,8 @@ impl<R: Registry> Heartbeat<R> {
         }
         let ownership = self.current().ownership;
         if !self.extend(ownership.operation(), registry.acquire(&ownership)).await.map_err(transient)? {
-            let text = "this source lost its exclusive queue, and another queue now has the same name; the \
-                        source receives no messages until that queue is deleted";
+            let text = "this consumer lost its exclusive queue, and the name now belongs to another queue; \
+                        the consumer will resume once that queue is deleted";
             let error = Error::new(ErrorKind::AlreadyClaimed, "receive").with_message(text);
             return Err(transient(error.with_context("queue", &ownership.queue)));
         }
@@ -174,8 +174,8 @@ impl<R: Registry> Heartbeat<R> {
         tracing::warn!(
             target: LOG,
             queue = ownership.name(),
-            "the exclusive queue was deleted or its lease expired, so this source has missed messages; \
-             windlass is recreating the queue; to survive longer stalls or outages, raise `lease_ms`"
+            "this consumer has missed messages, because its exclusive queue expired or was deleted; \
+             recreating the queue; to survive longer outages, raise `lease_ms`"
         );
         let ownership = Arc::new(Ownership { owner: random(), ..ownership.clone() });
         self.term
@@ -202,7 +202,8 @@ impl<R: Registry> Heartbeat<R> {
             let queue = term.ownership.name();
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(&error),
-                "failed to delete the exclusive queue; it will be removed after its lease expires"
+                "failed to delete the exclusive queue on close; no action is needed, because the queue is \
+                 removed automatically after its lease expires"
             );
         }
     }

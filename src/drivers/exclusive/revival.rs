@@ -38,7 +38,7 @@ pub(crate) fn warn_of_revival(ownership: &Ownership) {
     tracing::warn!(
         target: LOG,
         queue = ownership.name(),
-        "the lease on the exclusive queue expired after a stall or a clock jump, so this source may have \
-         missed messages, but is receiving again; to survive longer stalls, raise `lease_ms`"
+        "this consumer may have missed messages while the lease on its exclusive queue was expired; the \
+         lease is now restored; to survive longer stalls, raise `lease_ms`"
     );
 }

@@ -24,8 +24,8 @@ pub(super) fn view(
     (facts.check_group)(operation, group)?;
     if store.queue(view.queue)?.is_own && facts.groups == Groups::Existing && group != DEFAULT_GROUP {
         let text = format!(
-            "queue {:?} was created by `create_queue`, and on NATS such a queue does not support a custom \
-             consumer group ({group:?}); remove the `group` option",
+            "queue {:?} was created by `create_queue`, so on NATS it does not support the consumer group \
+             {group:?}; remove the `group` option",
             view.queue
         );
         return Err(Error::new(ErrorKind::NotFound, operation).with_message(text));

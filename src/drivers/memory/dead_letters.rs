@@ -71,8 +71,8 @@ impl DeadLetterPlan {
                 tracing::warn!(
                     target: "windlass::memory",
                     queue = origin,
-                    "the dead-letter exchange did not route a message, so dead letters are published \
-                     directly to {:?}; check the exchange, its bindings, and the option `dead_letter_queue`",
+                    "the dead-letter exchange routed a dead letter to no queue, so windlass stored it in \
+                     {:?} instead; check that the exchange exists and is bound to the dead-letter queue",
                     self.queue
                 );
             });

@@ -190,7 +190,11 @@ impl<O: Outlet> Shared<O> {
         Box::pin(async move {
             match self.outlet.send(link, items).await {
                 Ok(results) if results.len() == items.len() => results,
-                Ok(_) => vec![Err(Error::new(ErrorKind::Other, "publish")); items.len()],
+                Ok(_) => {
+                    let text = "the driver returned the wrong number of results, so the message may or may \
+                                not have been stored";
+                    vec![Err(Error::new(ErrorKind::Other, "publish").with_message(text)); items.len()]
+                }
                 Err(error)
                     if items.len() > 1 && !is_unknown(&error) && O::may_concern_some(&error, items) =>
                 {

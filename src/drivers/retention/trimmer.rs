@@ -92,9 +92,9 @@ impl Trimmer {
         if !is_dead_letter_queue(dead_letters) && !dead_letters.contains(".dlq@") {
             tracing::warn!(
                 target: LOG, queue = dead_letters,
-                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored for this queue, so \
-                 its dead letters are never deleted; these limits apply only to dead-letter queues whose \
-                 name ends with `.dlq`",
+                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored, so the dead-letter \
+                 queue can grow without limit; to apply them, use a dead-letter queue whose name ends with \
+                 `.dlq`",
             );
             return Self::default();
         }
@@ -121,8 +121,8 @@ impl Trimmer {
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
             tracing::warn!(
                 target: LOG, error = %Escaped(&error),
-                "the background task that deletes old dead letters has failed; the remaining ones will be \
-                 deleted when a consumer of the queue next runs"
+                "failed to finish deleting old dead letters at shutdown; no action is needed, because the \
+                 next consumer of the queue will delete the rest"
             );
         }
     }
@@ -203,9 +203,11 @@ impl Report {
         let causes = match take(&mut self.unreported) {
             Trimmed { too_old: 0, too_many: 0 } => return,
             Trimmed { too_old, too_many: 0 } => format!("{too_old} older than `dead_letter_max_age_days`"),
-            Trimmed { too_old: 0, too_many } => format!("{too_many} beyond `dead_letter_max_messages`"),
+            Trimmed { too_old: 0, too_many } => {
+                format!("the oldest {too_many}, to stay within `dead_letter_max_messages`")
+            }
             Trimmed { too_old, too_many } => format!(
-                "{too_old} older than `dead_letter_max_age_days`, and {too_many} beyond \
+                "{too_old} older than `dead_letter_max_age_days`, and {too_many} more to stay within \
                  `dead_letter_max_messages`"
             ),
         };

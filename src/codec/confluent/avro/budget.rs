@@ -28,8 +28,8 @@ impl ConversionBudget {
             return Ok(());
         }
         Err(Mismatch::new(format_args!(
-            "converting the record's decimals, dates and times needs more than {MAX_MIB} MiB of memory; in \
-             the Rust type, use a plain struct with bytes for decimals, and integers for dates and times"
+            "converting the record's decimals, dates and times needs more than {MAX_MIB} MiB of memory; \
+             read them unconverted into a plain struct (decimals as `Vec<u8>`, dates and times as integers)"
         )))
     }
 }

@@ -86,8 +86,8 @@ impl<'a> Decoder<'a> {
             return mismatch;
         }
         Mismatch::new(format_args!(
-            "{mismatch}; inside an untagged enum, use either numbers or text for all date and time fields, \
-             without mixing them; the same applies to decimals"
+            "{mismatch}; in an untagged enum, the date and time fields must be all numbers or all text, and \
+             so must the decimal fields"
         ))
     }
 

@@ -262,7 +262,7 @@ fn extend<T>(path: Path, step: &T) -> Path {
 
 fn inexact(float: &str) -> Mismatch {
     Mismatch::new(format_args!(
-        "the number does not fit an `{float}`; use a wider type or an integer type for this field"
+        "the number does not fit an `{float}`; use an integer type or a more precise type for this field"
     ))
 }
 
@@ -505,7 +505,11 @@ impl<'de> MapAccess<'de> for Fields<'_, '_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
-        let field = self.left.next().ok_or_else(|| Mismatch::new("the record has no more fields"))?;
+        let field = self.left.next().ok_or_else(|| {
+            Mismatch::new(
+                "the Rust type reads past the record's last field; check its `Deserialize` implementation",
+            )
+        })?;
         let (types, before) = (self.input.types, self.input.bytes.len());
         let outer = self.input.path;
         self.input.path = extend(outer, field);

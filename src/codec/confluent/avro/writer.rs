@@ -194,9 +194,8 @@ impl Writer<'_> {
             }
             (Some(value), _) => return self.value(of, value, out),
             (None, Some(_)) if origin == Origin::Flattened && is_nullable() => {
-                "this field is missing from a struct with `#[serde(flatten)]`, so windlass cannot tell \
-                 whether to write `null` or the schema's default; always serialize the field, without \
-                 `skip_serializing_if`"
+                "this field is missing from a struct with `#[serde(flatten)]`, which could mean `null` or \
+                 the schema's default; always serialize the field, without `skip_serializing_if`"
             }
             (None, Some(default)) => return Self { is_default: true, ..self }.value(of, default, out),
             (None, None) => {
@@ -268,8 +267,8 @@ fn is_plain_number(of: &Type) -> bool {
 
 fn ambiguity(value: &Value, first: &Type, second: &Type) -> Mismatch {
     Mismatch::ambiguous(format_args!(
-        "{} fits both {} and {}; wrap it in an enum variant named after the intended union branch, for \
-         example with `#[serde(rename = \"{}\")]`",
+        "{} fits both {} and {}; to choose one, wrap the value in an enum variant with that name, such as \
+         `#[serde(rename = \"{}\")]`",
         value.describe(),
         first.describe(),
         second.describe(),

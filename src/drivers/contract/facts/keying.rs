@@ -35,8 +35,8 @@ impl Keying {
                 "keyed queues on RabbitMQ are not supported over AMQP 1.0; connect with `amqp://`"
             }
             Self::None => {
-                "this broker does not support keyed queues; run a single process with `ordered_by`, or use \
-                 PostgreSQL, SQLite, Redis, Kafka, RabbitMQ or an SQS FIFO queue"
+                "this broker does not support keyed queues; use `ordered_by` in a single process, or choose \
+                 another broker (see `docs/ordering.md`)"
             }
         };
         Err(unsupported(operation, text).with_context("queue", queue))
@@ -64,8 +64,8 @@ impl Keying {
     }
 
     pub(crate) fn check_shared_limit(self, operation: &'static str) -> Result<()> {
-        let text = "this broker cannot store a shared rate limit; store the limit in PostgreSQL, SQLite or \
-                    Redis, which also works for consumers of other brokers";
+        let text = "this broker cannot store a shared rate limit; keep your queues here, and store the \
+                    limit in PostgreSQL, SQLite or Redis";
         if self == Self::Stored { Ok(()) } else { Err(unsupported(operation, text)) }
     }
 }

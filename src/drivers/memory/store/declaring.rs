@@ -77,7 +77,7 @@ impl Store {
             Some(_) => spec.destination.to_string(),
             None => format!("exchange {:?}", spec.source),
         };
-        let text = format!("{missing} does not exist, but the {spec} needs it; add it to the topology");
+        let text = format!("{missing} does not exist; add it to the topology, or remove the {spec}");
         Err(Error::new(ErrorKind::NotFound, DECLARE).with_message(text))
     }
 
