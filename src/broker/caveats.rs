@@ -72,8 +72,8 @@ impl Broker {
         let Ok(Some(backend)) = self.builtin("find queue") else { return Vec::new() };
         let caveat = |setting| {
             format!(
-                "queue \"{queue}\" has `{setting}`, so the messages that you send there will expire unless \
-                 they are consumed in time; start its consumers first"
+                "redriven or moved messages may be discarded unless they are consumed in time, because \
+                 queue \"{queue}\" has `{setting}`; start its consumers first"
             )
         };
         match backend.find_limits(queue, options).await {
@@ -81,8 +81,8 @@ impl Broker {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 vec![format!(
-                    "the messages that you send to queue \"{queue}\" might expire if it has a TTL; to be \
-                     safe, start its consumers first; the TTL check failed: {}",
+                    "redriven or moved messages might expire, so start the consumers of queue \"{queue}\" \
+                     first; failed to check whether the queue has a TTL: {}",
                     Chain(&error)
                 )]
             }

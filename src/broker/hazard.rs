@@ -66,7 +66,7 @@ impl Threatened {
             (Limit::Expires, false, _) => "delete the wait queues with their retries and delayed messages",
             (Limit::MessageTtl, true, false) => "delete dead letters after that time",
             (_, true, false) => "delete the oldest dead letters beyond that limit",
-            (_, true, true) => "delete dead letters beyond that limit, and end delays early",
+            (_, true, true) => "delete dead letters beyond that limit and deliver delayed messages too early",
             (_, false, _) => "deliver retries and delayed messages too early",
         }
     }

@@ -96,9 +96,9 @@ impl Broker {
         self.only_builtin(CONVERT)?.convert_queue(queue, limit).await?;
         if limit.is_some() {
             let caveat = format!(
-                "queue \"{queue}\" now requires consumers with windlass 0.1.3 or later; before you roll back \
-                 to an older version, run `windlass convert {queue} --plain`, or use `convert_queue` with \
-                 `None`"
+                "queue \"{queue}\" is now keyed, so its consumers need windlass 0.1.3 or later; before you \
+                 roll back to an older version, run `windlass convert {queue} --plain`, or use \
+                 `convert_queue` with `None`"
             );
             self.warn_of(vec![caveat], queue);
         }
@@ -139,8 +139,8 @@ fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
         Some(found) if wanted > 1 => {
             tracing::warn!(
                 target: "windlass::broker", queue, found, wanted,
-                "the queue already exists with a different `max_per_key`, which stays in effect; change it \
-                 with `windlass convert` or `convert_queue`"
+                "the queue already exists and keeps its `max_per_key` of {found}; to change it to {wanted}, \
+                 use `windlass convert` or `convert_queue`"
             );
             return Ok(());
         }

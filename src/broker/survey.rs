@@ -198,13 +198,13 @@ impl fmt::Display for Remark {
             Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
-                "this consumer group has never read the queue, so these counts may not apply to your \
-                 consumers; specify their group",
+                "the counts are for a consumer group that has never read the queue; select your consumers' \
+                 group with the `group` option",
             ),
             Self::NewGroup(others) => write!(
                 f,
-                "this consumer group has never read the queue, so these counts may not apply to your \
-                 consumers; specify the group that the consumers use: {}",
+                "the counts are for a consumer group that has never read the queue; select your consumers' \
+                 group with the `group` option (existing groups: {})",
                 others.join(", ")
             ),
             Self::Exhausted(count) => write!(
@@ -217,8 +217,8 @@ impl fmt::Display for Remark {
                  interrupted, run `windlass convert` again",
             ),
             Self::NoStart => f.write_str(
-                "this consumer group has no committed offset and uses `auto.offset.reset=latest`, so it will \
-                 skip all records published before its first consumer starts",
+                "the consumer group has no committed offset, so it will skip all records published before \
+                 its first consumer starts; to read them, change `auto.offset.reset=latest` to `earliest`",
             ),
         }
     }

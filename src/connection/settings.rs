@@ -152,28 +152,18 @@ impl Settings {
 
     /// Sets a field from a text. Returns false if the name is unknown.
     pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
-        let invalid = |text| Error::new(ErrorKind::Invalid, "read settings").with_message(text);
-        let time = || {
-            value
-                .trim()
-                .parse()
-                .map(Some)
-                .map_err(|_| invalid("the value must be a whole number of milliseconds"))
+        let invalid = |expected: &str| {
+            Error::new(ErrorKind::Invalid, "read settings")
+                .with_message(format!("`{name}` must be {expected}"))
         };
-        let count = || {
-            value
-                .trim()
-                .parse()
-                .map(Some)
-                .map_err(|_| invalid("the value must be a whole number up to 4294967295"))
-        };
+        let time = || value.trim().parse().map(Some).map_err(|_| invalid("a whole number of milliseconds"));
+        let count = || value.trim().parse().map(Some).map_err(|_| invalid("a whole number up to 4294967295"));
         let (text, file) = (Some(value.to_owned()), Some(PathBuf::from(value)));
         match name {
             "url" => value.clone_into(&mut self.url),
             "host" => self.host = text,
             "port" => {
-                self.port =
-                    Some(value.trim().parse().map_err(|_| invalid("the port must be a number up to 65535"))?);
+                self.port = Some(value.trim().parse().map_err(|_| invalid("a number up to 65535"))?);
             }
             "database" => self.database = text,
             "user" => self.user = text,
@@ -183,7 +173,7 @@ impl Settings {
             "publish_timeout_ms" => self.publish_timeout_ms = time()?,
             "lease_ms" => self.lease_ms = time()?,
             "payload_compression" => {
-                let unknown = || invalid("the value must be `gzip`, `deflate`, `zstd`, `lz4` or `none`");
+                let unknown = || invalid("`gzip`, `deflate`, `zstd`, `lz4` or `none`");
                 self.payload_compression = Some(Compression::parse(value).ok_or_else(unknown)?);
             }
             "dead_letter_max_age_days" => self.dead_letter_max_age_days = count()?,
@@ -191,7 +181,7 @@ impl Settings {
             "tls" => match value {
                 "true" => drop(self.tls.get_or_insert_default()),
                 "false" => self.tls = None,
-                _ => return Err(invalid("the value must be `true` or `false`")),
+                _ => return Err(invalid("`true` or `false`")),
             },
             "tls_ca_file" => self.tls.get_or_insert_default().ca_file = file,
             "tls_certificate_file" => self.tls.get_or_insert_default().certificate_file = file,
@@ -202,7 +192,7 @@ impl Settings {
                     "full" => Verify::Full,
                     "ca" => Verify::Ca,
                     "none" => Verify::None,
-                    _ => return Err(invalid("the value must be `full`, `ca` or `none`")),
+                    _ => return Err(invalid("`full`, `ca` or `none`")),
                 });
             }
             _ => return Ok(false),

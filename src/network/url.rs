@@ -269,7 +269,7 @@ fn decode(part: &str, text: &str) -> Result<String> {
 
 /// Returns the error for the value of a parameter. `expected` completes "must be".
 pub(crate) fn wrong_value(name: &str, expected: &str) -> Error {
-    invalid(format!("the value must be {expected}")).with_context("parameter", name)
+    invalid(format!("`{}` must be {expected}", name.escape_debug())).with_context("parameter", name)
 }
 
 pub(crate) fn invalid(text: impl Into<String>) -> Error {

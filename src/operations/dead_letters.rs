@@ -327,11 +327,11 @@ impl DeadLetters {
     }
 
     async fn caveats(&self, action: Action) -> Vec<String> {
-        const OUT_OF_ORDER: &str = "this queue is ordered by key, but a redriven message joins the end of the queue, so \
-            it will run after newer messages with the same key";
+        const OUT_OF_ORDER: &str = "redriven messages will run out of order: each joins the end of the \
+            queue, behind newer messages with the same key; redrive only if your handler tolerates that";
         const UNKNOWN_ROUTE: &str = "dead letters that do not record their original route will be redriven \
-            with their dead-letter routing key, so a consumer that routes by routing key may ignore them; \
-            check that the consumers accept that key";
+            with their dead-letter routing key; if your consumers route by routing key, check that they \
+            accept that key";
         if action != Action::Redrive {
             return Vec::new();
         }

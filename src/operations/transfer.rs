@@ -151,8 +151,10 @@ impl Transfer {
     pub fn caveats(&self) -> Vec<String> {
         if self.from.system() != self.to.system() {
             return vec![
-                "a move to a different kind of broker keeps only the id, body, headers, content type, content \
-                 encoding and correlation id; other properties and job options are lost".into(),
+                "moved messages will lose their job options and other properties, because the destination \
+                 is a different kind of broker; they keep only their id, body, headers, content type, \
+                 content encoding and correlation id"
+                    .into(),
             ];
         }
         let mut caveats = self.from.caveats(Copying::Move, &self.queue);
@@ -211,10 +213,11 @@ impl Transfer {
 
     async fn warn_about_order(&self) {
         let caveat = if self.to.keeps_order(&self.destination).await {
-            "the destination is ordered by key, and moved messages are added at the end, so they will run \
-             after the messages with the same key that are already there"
+            "moved messages join the end of the destination queue, so they will run after any messages with \
+             the same key that are already there, even newer ones"
         } else if self.from.keeps_order(&self.queue).await {
-            "the destination is not ordered by key, so the moved messages may be handled in the wrong order"
+            "moved messages may be handled out of order, because the destination is not ordered by key; to \
+             keep their order, move them to a keyed queue"
         } else {
             return;
         };
@@ -289,9 +292,9 @@ impl Transfer {
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "the move is waiting for messages that are blocked behind a delayed, refused or \
-                     in-flight message with the same key; stop the source queue's consumers, and release \
-                     delayed messages with `windlass messages run-now`"
+                    "the move is waiting for messages that are blocked by an earlier message with the same \
+                     key; stop the source queue's consumers, and release any delayed messages with \
+                     `windlass messages run-now`"
                 );
             } else if round == 2 {
                 tracing::warn!(

@@ -153,7 +153,10 @@ async fn an_edit_of_compressed_json_must_be_json_and_loses_the_label() {
     assert_eq!((orders.messages().len(), orders.dead_letters().len()), (0, 1));
 
     let plan = with_body("[]").plan_redrive().await.unwrap();
-    assert_eq!(plan.caveats(), ["the new body is not compressed, unlike the old one"]);
+    assert_eq!(
+        plan.caveats(),
+        ["the edited message will be redriven uncompressed, although the original was compressed"]
+    );
     plan.run().await.unwrap();
     assert_eq!(orders.messages()[0].content_encoding(), None);
 }

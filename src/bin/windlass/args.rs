@@ -91,7 +91,8 @@ pub(crate) struct Cli {
     read_only: bool,
 
     /// URL of the RabbitMQ management API, used to list queues and to create policies. Requires WINDLASS_ADMIN_USER
-    /// and WINDLASS_ADMIN_PASSWORD [default: $WINDLASS_ADMIN_URL, which `create` ignores]
+    /// and WINDLASS_ADMIN_PASSWORD [default: $WINDLASS_ADMIN_URL]. `create` does not read WINDLASS_ADMIN_URL, so pass
+    /// this flag to it
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "URL")]
     pub(crate) admin_url: Option<String>,
 
@@ -145,7 +146,7 @@ pub(crate) enum Command {
     Convert(Convert),
     /// Show the message counts, throughput and health of queues
     Status(Status),
-    /// Inspect or delete the messages in a queue, or run delayed messages now
+    /// Inspect or delete the messages in a queue, or make delayed messages ready for delivery now
     #[command(subcommand)]
     Messages(Messages),
     /// Inspect, export, redrive or purge the dead letters of a queue

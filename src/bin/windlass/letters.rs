@@ -194,12 +194,12 @@ fn report(summary: &Summary, done: &str) -> Output {
 fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Option<String> {
     (*count > 0).then(|| match done {
         "deleted" => format!(
-            "skipped {count} dead letters whose original queue is unknown, because other queues may share \
-             this dead-letter queue; to delete them, select them with `--id`"
+            "skipped {count} dead letters whose original queue is unknown, because they may belong to \
+             another queue; to delete them anyway, select them with `--id`"
         ),
         _ => format!(
-            "skipped {count} dead letters that are not known to come from this queue; redrive again with \
-             `--id` or `--include-unknown-origin`, then use `dlq export` and `publish` for any that remain"
+            "skipped {count} dead letters that may belong to another queue; to redrive them, pass \
+             `--include-unknown-origin`; if some are still skipped, use `dlq export` and `publish`"
         ),
     })
 }

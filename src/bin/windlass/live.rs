@@ -60,7 +60,7 @@ pub(crate) async fn run(
         }
         Messages::RunNow { consent, .. } => {
             let words = Words {
-                question: |queue, messages| format!("Run {messages} in {queue} now?"),
+                question: |queue, messages| format!("Make {messages} in {queue} ready for delivery now?"),
                 done: "made ready",
             };
             carry_out(limited().plan_run_now().await?, queue, consent, &words).await
@@ -138,11 +138,7 @@ async fn carry_out(
         terminal::messages(if total.is_exact() { Count::Exact(changed) } else { total })
     );
     if changed < count {
-        text += &format!(
-            "\n{} not processed (taken by a consumer, not changeable, or the command was stopped); check \
-             what remains with `windlass status`",
-            count - changed
-        );
+        text += &format!("\n{} not processed; check what remains with `windlass status`", count - changed);
     }
     Ok(Output::new(text, json(changed)).with_accuracy(total).exit_if(changed < count, Exit::Incomplete))
 }

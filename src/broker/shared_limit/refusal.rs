@@ -93,8 +93,7 @@ impl fmt::Display for Hindrance {
             Self::Rival { limit, interval, .. } => write!(
                 f,
                 "another client uses the shared limit {limit:?} at a higher rate (one call every \
-                 {interval:.1?}), which leaves no capacity for this process; set the same rate everywhere, \
-                 or use a different limit name"
+                 {interval:.1?}), so this process gets no calls; set the same rate in all clients"
             ),
         }
     }

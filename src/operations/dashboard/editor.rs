@@ -104,7 +104,7 @@ impl Fields {
             Some((name, value)) if !name.is_empty() => Ok(edit.with_header(name, value)),
             _ if self.set_header.is_empty() => Ok(edit),
             _ => Err(Error::new(ErrorKind::Invalid, "edit")
-                .with_message("invalid header; enter the header as name=value")),
+                .with_message("the header must have the form name=value")),
         }
     }
 }

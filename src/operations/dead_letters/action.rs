@@ -42,8 +42,8 @@ impl DeadLetters {
         // A queue with the name of the topic has never had this message.
         if message.headers().get(DeadLetter::TOPIC).is_some() {
             return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
-                "dead letters from the topic \"{queue}\" cannot be redriven, only exported or purged; \
-                 select them by their `{}` header",
+                "dead letters from the topic \"{queue}\" cannot be redriven; export or purge them instead \
+                 (they have the header `{}`)",
                 DeadLetter::TOPIC
             )));
         }
@@ -54,8 +54,8 @@ impl DeadLetters {
         }
         self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => error.with_message(format!(
-                "queue \"{queue}\" does not exist; create it with `create_queue` (dead letters from a topic \
-                 cannot be redriven, only exported or purged)"
+                "queue \"{queue}\" does not exist; create it with `create_queue`; if it is a topic, its \
+                 dead letters cannot be redriven"
             )),
             _ => error,
         })

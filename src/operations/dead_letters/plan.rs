@@ -76,7 +76,11 @@ impl DeadLetters {
                 (Some(Arc::new(found)), false);
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
             let mut caveats = self.caveats(action).await;
-            caveats.extend(decompresses.then(|| "the new body is not compressed, unlike the old one".into()));
+            caveats.extend(decompresses.then(|| {
+                "the edited message will be redriven uncompressed, although \
+                the original was compressed"
+                    .into()
+            }));
             Ok(Plan { letters, action, breakdown: tally.finish(summary), caveats })
         })
     }

@@ -71,8 +71,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 Err(_) if index == 0 => continue,
                 _ => {}
             }
-            let text = "this JSON value spans several lines, but each message must be on one line; convert it with \
-                        `jq -c .`, or with `jq -c '.[]'` to publish each element of an array";
+            let text = "a JSON value spans several lines; put each message on one line with `jq -c .` (for \
+                an array of messages, `jq -c '.[]'`)";
             return Err(Error::new(ErrorKind::Invalid, OPERATION)
                 .with_message(text)
                 .with_context("line", first.number.to_string()));

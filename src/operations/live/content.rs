@@ -91,9 +91,8 @@ impl Content {
     }
 
     pub(super) fn wait_queue_caveat(&self) -> Option<String> {
-        const TEXT: &str = "delayed messages will not be deleted and may still be delivered, because only \
-            the management API can find their wait queues; to delete them too, pass `--admin-url`, or set \
-            `Connector::management_api`";
+        const TEXT: &str = "delayed messages will not be deleted, because finding them requires RabbitMQ's \
+            management API; to delete them too, pass `--admin-url`, or set `Connector::management_api`";
         self.lacks_wait_queues.then(|| TEXT.to_owned())
     }
 }

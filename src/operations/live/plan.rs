@@ -175,8 +175,12 @@ impl Plan {
         work: Work,
         caveats: impl IntoIterator<Item = String>,
     ) -> Self {
-        let of_letters = origin_of(&messages.queue)
-            .map(|origin| format!("these are the dead letters of \"{origin}\", not its waiting messages"));
+        let of_letters = origin_of(&messages.queue).map(|origin| {
+            format!(
+                "this queue holds the dead letters of \"{origin}\"; the command does not \
+                affect \"{origin}\" itself"
+            )
+        });
         let deletes_some =
             count > 0 && matches!(work, Work::Change(Change::Delete, _) | Work::EmptyByKeys(_));
         let of_removal = messages.broker.live_facts().removal_caveat.filter(|_| deletes_some).map(Into::into);

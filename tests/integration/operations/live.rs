@@ -387,7 +387,10 @@ async fn of_two_edits_in_place_only_one_wins_and_a_failed_one_keeps_the_dead_let
         }
         site.expect_counts("races", 19, 1).await;
 
-        site.program.run("delete races.dlq --dry-run").await.expect(0, &["these are the dead letters of"]);
+        site.program
+            .run("delete races.dlq --dry-run")
+            .await
+            .expect(0, &["this queue holds the dead letters of"]);
         site.broker.delete_queue("races").await.unwrap();
         assert_eq!(edit(19, "1").await.unwrap_err().kind(), ErrorKind::Unroutable);
         site.broker.create_queue("races").await.unwrap();
@@ -397,12 +400,14 @@ async fn of_two_edits_in_place_only_one_wins_and_a_failed_one_keeps_the_dead_let
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mistyped_group_gets_a_remark() {
-    for (site, text) in
-        [(Site::redis().await, "consumers use: windlass"), (Site::kafka().await, "specify their group")]
-    {
+    for (site, text) in [
+        (Site::redis().await, "existing groups: windlass"),
+        (Site::kafka().await, "with the `--group` option"),
+    ] {
         site.fill("remarks", numbered(1)).await;
         let status = site.program.run("status remarks --group biling").await;
-        status.expect(0, &["remarks: this consumer group has never read the queue", text]);
+        status
+            .expect(0, &["remarks: the counts are for a consumer group that has never read the queue", text]);
     }
 }
 

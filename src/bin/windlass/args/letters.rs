@@ -49,7 +49,8 @@ pub(crate) enum Dlq {
         #[arg(long, hide = true, value_name = "AGE", value_parser = humantime::parse_duration, conflicts_with = "newer_than")]
         younger_than: Option<Duration>,
     },
-    /// Edit one dead letter and redrive it. Opens the body in $VISUAL or $EDITOR unless a flag specifies the change
+    /// Edit one dead letter and redrive it. Opens the body in $VISUAL or $EDITOR, unless you pass `--set-body`,
+    /// `--file`, `--set-header` or `--remove-header`
     Edit {
         #[command(flatten)]
         selection: Selection,

@@ -59,7 +59,7 @@ impl Registry {
         }
         let headers = variable("WINDLASS_REGISTRY_HEADERS").unwrap_or_default();
         for line in headers.lines().filter(|line| !line.trim().is_empty()) {
-            let text = "invalid line in WINDLASS_REGISTRY_HEADERS; expected `Name: value`";
+            let text = "each line of WINDLASS_REGISTRY_HEADERS must have the form `Name: value`";
             let (name, value) = line.split_once(':').ok_or_else(|| invalid(text))?;
             registry = registry.header(name.trim(), value);
         }
