@@ -148,7 +148,8 @@ fn check_size(message: &Message, max: usize) -> Result<(), BoxError> {
     let bytes = message.body().len();
     if bytes > max {
         return Err(format!(
-            "the body has {bytes} bytes, which exceeds the limit of {max} (`max_body_bytes`)"
+            "the body has {bytes} bytes, which exceeds the limit of {max}; send a smaller body, or raise \
+             `max_body_bytes`"
         )
         .into());
     }
@@ -310,8 +311,8 @@ pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
     let text = match operation {
         "claim" => "a queue with this name exists; use another name, or wait until its owner has closed it",
         _ => {
-            "this is an exclusive queue that another source has claimed; use another name, or wait until \
-             that source has closed"
+            "another source has claimed this exclusive queue; use another name, or wait until that source \
+             has closed"
         }
     };
     Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)

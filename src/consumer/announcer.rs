@@ -21,8 +21,7 @@ use crate::warnings::{WarningLimit, limited_warn};
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
-const REPLACE_RULE: &str = "to turn throttling off, use `RetryPolicy::for_up_to`, a `circuit_breaker`, or \
-    `circuit_breaker(None)`";
+const REPLACE_RULE: &str = "to turn this off, use `RetryPolicy::for_up_to` or `circuit_breaker(None)`";
 
 pub(super) struct Announcer<'a> {
     control: &'a Control,
@@ -107,9 +106,9 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route is throttled: its messages keep failing (suspected outage), so they are \
-                     postponed or slowed to 50 per second until one succeeds; to replace this throttling, \
-                     use `RetryPolicy::for_up_to` or a `circuit_breaker` (see `docs/outages.md`)"
+                    "a route is throttled: its messages keep failing (suspected outage); full speed resumes \
+                     when one succeeds; to avoid throttling, use `RetryPolicy::for_up_to` or a \
+                     `circuit_breaker` (see `docs/outages.md`)"
                 );
                 self.hint_at_outage(error);
             }
@@ -179,7 +178,7 @@ impl Announcer<'_> {
             tracing::warn!(
                 queue,
                 reason = reason.name(),
-                "the consumer is throttled: {}; this consumer will resume by itself afterwards (see \
+                "the consumer is throttled: {}; no action is needed for this queue (see \
                  `docs/poison_messages.md`)",
                 Escaped(explanation)
             );
@@ -220,23 +219,23 @@ impl Announcer<'_> {
             error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
         let explanation = match reason {
             StallReason::SuspectedOutage if is_dead_lettering => {
-                "20 messages failed in a row (suspected outage); messages without retries, or with their own \
-                 attempt limit, are still being dead-lettered; set a `circuit_breaker` to pause the consumer \
-                 instead"
+                "20 messages failed in a row (suspected outage); messages with their own attempt limit or \
+                 without retries are still being dead-lettered; set a `circuit_breaker` to pause the \
+                 consumer instead"
                     .to_owned()
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                "20 messages failed in a row (suspected outage); until one succeeds, at most 50 messages \
-                 start per second; to replace this throttling, use `RetryPolicy::for_up_to` or a \
-                 `circuit_breaker` (see `docs/outages.md`)"
+                "20 messages failed in a row (suspected outage); full speed resumes when one succeeds; to \
+                 avoid throttling, use `RetryPolicy::for_up_to` or a `circuit_breaker` (see \
+                 `docs/outages.md`)"
                     .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
                 format!(
-                    "{}; the consumer will speed up by itself afterwards; the message's id is logged just \
-                     before it runs (see `docs/poison_messages.md`)",
+                    "{}; full speed resumes automatically afterwards; a later log line gives the message's \
+                     id (see `docs/poison_messages.md`)",
                     reason.explanation()
                 )
             }
@@ -289,9 +288,8 @@ impl Announcer<'_> {
     fn hint_at_outage(&self, error: Option<Cause>) {
         let Some(error) = error.filter(|_| self.control.clock.controlled().is_some()) else { return };
         ControlledClock::print_hint(format_args!(
-            "20 messages in the queue {:?} failed in a row, so the consumer suspects an outage: it is \
-             throttled, and postpones failed messages without using up their attempts; last error: {}; \
-             {REPLACE_RULE}",
+            "20 messages in the queue {:?} failed in a row, so the consumer suspects an outage and postpones \
+             most failed messages instead of dead-lettering them; last error: {}; {REPLACE_RULE}",
             self.control.queue,
             Escaped(error),
         ));

@@ -110,8 +110,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
                 if !state.scheduler.is_releasing() {
                     limited_warn!(
                         control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = in_flight.message.id(),
-                        "the lease of a waiting message expired, so it and the messages behind it are being \
-                         requeued, and may be handled out of order; if this repeats, use a longer lease"
+                        "messages are being requeued and may be handled out of order, because the lease of a \
+                         waiting message expired; if this repeats, use a longer lease (`lease_ms`)"
                     );
                 }
                 // Later messages of the key may still have their lease, and would overtake this one.
@@ -127,7 +127,7 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         ) {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {
-            postponed(delay, "the message's route is throttled, because its other messages have failed")
+            postponed(delay, "the message was postponed, because other messages of its route keep failing")
         } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
             in_flight.decision.must_wait = true;
             Nack::requeue_now("still_running")
@@ -203,7 +203,8 @@ fn settlement(
         let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
         limited_error!(
             control.warnings.on_result_panics, control.clock.now(), target: LOG, queue = &*control.queue,
-            id = message.id(), cause = %Escaped(&cause), "`on_result` panicked"
+            id = message.id(), cause = %Escaped(&cause), "`on_result` panicked, so the message is treated as \
+                failed and follows the retry policy"
         );
         Nack::retry(cause).into()
     })

@@ -33,7 +33,7 @@ impl fmt::Display for FailingKey {
             Some(text) => {
                 write!(f, "the message {id:?} holds the key {text:?}; last error: {error}")
             }
-            None => write!(f, "the message {id:?} holds its key; last error: {error}"),
+            None => write!(f, "the message {id:?} is blocking its key; last error: {error}"),
         }
     }
 }

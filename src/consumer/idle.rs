@@ -63,8 +63,8 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<Qu
             Err(error) if is_denied(&error) => {
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
-                    "the idle consumer lacks the permission to count the ready messages, so it is stopping \
-                     although the queue may not be empty; grant the permission to enable this check"
+                    "`stop_when_idle` is stopping the consumer although the queue may not be empty: the \
+                     broker user lacks the permission to count the ready messages; grant that permission"
                 );
                 return None;
             }

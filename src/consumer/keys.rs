@@ -203,8 +203,7 @@ fn of_message(
             tracing::warn!(
                 queue = &*control.queue, headers = ?Vec::from_iter(message.headers().names()),
                 "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` \
-                 has no effect; check the key function (if the key is in a header, use `header_key`, which \
-                 also reads non-string headers)"
+                 has no effect; check the key function, or use `header_key` to read the key from a header"
             );
         }
     }

@@ -24,7 +24,7 @@ pub(super) async fn run(control: Arc<Control>) {
                 limited_warn!(
                     control.warnings.cancelled_calls, now, target: LOG, queue, handler, id = message.id(),
                     after = ?(now - since), cause = loss.code(),
-                    "cancelling a handler call, because the broker will redeliver its message: {}",
+                    "cancelling a handler call, because {}; the broker will redeliver the message",
                     Escaped(loss.explanation())
                 );
             }

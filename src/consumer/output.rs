@@ -24,10 +24,7 @@ fn bare_name<T>() -> &'static str {
 /// Returns the harm and its fix, if a type with this name can hide unfinished work.
 fn find_harm(output: &str) -> Option<&'static str> {
     if output.contains(bare_name::<Forward>()) {
-        Some(
-            "the handler returns a `Forward`, but its messages are never published; wrap the handler in \
-             `Forward::with`",
-        )
+        Some("the `Forward` that the handler returns is never published; wrap the handler in `Forward::with`")
     } else if output.contains(bare_name::<Result<(), ()>>()) {
         Some(
             "the handler returns a nested `Result`, and `Ok(Err(..))` counts as a success; return the \
@@ -78,9 +75,8 @@ impl OutputCheck {
             self.warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue, output = type_name::<O>(),
-                    "messages may be acked although their work is not done: the handler's `Ok` value can \
-                     hold an error or a future, which `default_on_result` ignores; check that value in your \
-                     `on_result` before you ack"
+                    "messages may be acked although their work is not done: `default_on_result` ignores an \
+                     error or a future inside the handler's `Ok` value; check that value in your `on_result`"
                 )
             });
         }

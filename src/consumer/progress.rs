@@ -92,20 +92,17 @@ impl StallReason {
             Self::SuspectedOutage => "all handler calls are failing (suspected outage)",
             Self::SuspectMessage => "a possible poison message is isolated and must run alone",
             Self::WorkersBusy => "all workers are busy",
-            Self::KeysBusy => {
-                "messages are waiting for earlier messages with the same key, which are still running or \
-                 waiting for a retry"
-            }
+            Self::KeysBusy => "messages are waiting for an earlier message with the same key",
             Self::RateLimit => "the rate limit does not allow another handler call yet",
             Self::Requeued => {
-                "the handler's results keep requeuing messages, and none is acked; fix the \
-                cause, or retry them with a delay"
+                "messages are being requeued in a loop; fix the cause, or make `on_result` retry them with a \
+                 delay"
             }
             Self::Source => {
                 "requests to the broker (receive, ack or nack) are failing or hanging; check \
                 the broker and the network"
             }
-            Self::Blocked => "the broker is not delivering messages (the source is blocked)",
+            Self::Blocked => "the broker is not delivering messages",
             Self::SharedLimit => "the store that holds the shared rate limit is failing or not responding",
         }
     }

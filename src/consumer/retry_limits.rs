@@ -50,9 +50,8 @@ pub(super) fn check_retries_in_place(source: &dyn MessageSource, policy: &RetryP
     if let Some(default_timeout) = limits(source).consumer_timeout.filter(|limit| reaches(policy, *limit)) {
         tracing::warn!(
             target: LOG, queue = source.queue_name(), ?retry_for, ?default_timeout,
-            "with `retry_in_place`, the retries of a message can outlast RabbitMQ's default \
-             `consumer_timeout`, after which the broker redelivers the message; make sure that \
-             `consumer_timeout` is longer, or shorten the retry policy"
+            "RabbitMQ may redeliver a message during `retry_in_place`, because the retries take longer than \
+             the default `consumer_timeout`; raise that timeout on the broker, or shorten the retry policy"
         );
     }
 }

@@ -150,9 +150,9 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "`max_prefetch` is too low to keep all workers busy, because on this keyed queue it also \
-                 counts running messages; in all replicas, raise it well above `max_concurrent` (times \
-                 `max_batch_size` for batches)"
+                "`max_prefetch` is too low to keep all workers busy, because on a keyed queue it also counts \
+                 running messages; raise it well above {:?} in all replicas",
+                rules.concurrency * rules.batch_size
             );
         }
         check_retries(&*control.source, &control.retry_policy);

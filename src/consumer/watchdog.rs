@@ -29,9 +29,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
 /// The detail of a stall by [`Congestion`].
-pub(super) const CONGESTED: &str = "healthy routes are being held up, because one route is failing and its \
-    messages, which must stay in order, have filled the prefetch; fix that route's handler, give it its own \
-    queue, or raise `max_prefetch` and `max_prefetch_bytes`";
+pub(super) const CONGESTED: &str = "healthy routes are blocked, because the messages of a failing route have \
+    filled `max_prefetch`; fix the failing route, or give it its own queue";
 
 pub(super) struct Watchdog {
     /// The `timeout` of the consumer. A call within it is no stall.
@@ -287,11 +286,8 @@ impl Watchdog {
 
     fn describe(&self, call: &RunningCall, now: Instant) -> String {
         let advice = match self.timeout {
-            None => "set a `timeout` longer than your slowest job, so that calls that hang are cancelled",
-            Some(_) => {
-                "`timeout` could not cancel the call, so the handler is probably blocking its thread; move \
-                 blocking code into `spawn_blocking`"
-            }
+            None => "set a `timeout` to cancel calls that hang",
+            Some(_) => "`timeout` cannot cancel blocking code, so move such code into `spawn_blocking`",
         };
         format!("{}; {advice}", call.describe(now))
     }

@@ -151,9 +151,9 @@ impl Exit {
         let delay = DELAYS.delay(self.returns(message).filter(|_| grows).unwrap_or(1), 0);
         tracing::warn!(
             target: LOG, queue = self.source.queue_name(), id = message.id(), ?delay,
-            "a loop over the delivery stream ended without settling a redelivered message, so the message \
-             is being postponed; if processing fails, pass the error to `StreamDelivery::settle`, which \
-             retries and eventually dead-letters the message"
+            "a redelivered message is being postponed, because your loop over the delivery stream ended \
+             without settling it; pass processing errors to `StreamDelivery::settle` instead of leaving the \
+             loop"
         );
         let cause = Cause::new(Message::DROPPED)
             .with_detail("a loop over the delivery stream ended without settling this message");
@@ -165,9 +165,9 @@ impl Exit {
         if self.returns(message) != Some(0) {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(),
-                "a loop over the delivery stream ended without settling a message, which was requeued and \
-                 can block the queue if this repeats; if processing fails, pass the error to \
-                 `StreamDelivery::settle`, which retries and eventually dead-letters the message"
+                "a message was requeued and may block the queue, because your loop over the delivery stream \
+                 ended without settling it; pass processing errors to `StreamDelivery::settle` instead of \
+                 leaving the loop"
             );
         }
     }

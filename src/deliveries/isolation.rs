@@ -51,7 +51,7 @@ impl Isolation {
         while let Some(other) = self.neighbours.excluded_by() {
             limited_warn!(
                 self.exclusions, self.now(), target: LOG, queue = self.tracker.source.queue_name(),
-                "the delivery stream is throttled: {}; deliveries will resume by themselves afterwards (see \
+                "the delivery stream is throttled: {}; no action is needed for this queue (see \
                  `docs/poison_messages.md`)",
                 Escaped(explain_suspect_of(&other))
             );

@@ -123,8 +123,8 @@ impl Receiver {
         if !was_suspected && self.outage.next_start().is_some() {
             limited_warn!(
                 self.outages, source.clock().now(), target: LOG, queue = source.queue_name(), cause = %Escaped(nack.cause()),
-                "the codec has failed 20 times in a row (suspected outage), so the delivery stream is \
-                 postponing messages until decoding succeeds"
+                "messages are being postponed, because decoding has failed 20 times in a row (suspected \
+                 outage); check the service that the codec uses, such as a schema registry"
             );
         }
         let nack = match delay.flatten().or(of_codec) {

@@ -100,9 +100,8 @@ impl Tracker {
         if returns == 2 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = cause.code(),
-                "a message was requeued again, so it will be postponed for longer each time; if processing \
-                 fails, pass the error to `StreamDelivery::settle`, which retries and eventually \
-                 dead-letters the message"
+                "a message keeps being requeued, and is now postponed for longer each time; to limit its \
+                 retries, pass processing errors to `StreamDelivery::settle`"
             );
         }
         if returns == 1 { nack } else { Nack::requeue_after(DELAYS.delay(returns - 1, 0), cause.clone()) }
@@ -118,9 +117,8 @@ impl Tracker {
         if beyond == 1 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = nack.cause().code(),
-                "a message has been redelivered {FREE_RETRIES} times without a delay, and may be looping; \
-                 if processing fails, pass the error to `StreamDelivery::settle`, which retries and \
-                 eventually dead-letters the message"
+                "a message has been redelivered {FREE_RETRIES} times without a delay, and may be looping; to \
+                 limit its retries, pass processing errors to `StreamDelivery::settle`"
             );
         }
         match nack {

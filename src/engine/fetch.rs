@@ -238,8 +238,9 @@ impl<D: Driver> Shared<D> {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(
                         target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                        "the connection was lost many times, so the affected messages are being moved to the \
-                         end of the queue to avoid being mistaken for poison messages; check the network"
+                        "messages that were redelivered after many lost connections are being moved to the \
+                         end of the queue, so that they are not mistaken for poison messages; check the \
+                         network"
                     );
                 }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });

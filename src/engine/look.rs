@@ -83,9 +83,8 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
-                "the source is blocked and receives no messages, but its consumer cannot report the stall, \
-                 probably because a source wrapper hides it; implement `MessageSource::inner_source` in the \
-                 wrapper"
+                "the broker is not delivering messages to this source, and its consumer cannot report the \
+                 stall; if you wrap the source, implement `MessageSource::inner_source` in the wrapper"
             );
         }
     }

@@ -122,8 +122,8 @@ impl<D: Driver> Shared<D> {
         if self.gap()(state) {
             limited_warn!(
                 state.recovery.lost_places, self.clock.now(), target: LOG, queue = self.driver.queue_name(),
-                "the lease of a prefetched message expired, so it and the messages behind it are being \
-                 requeued, and may be handled out of order; if this repeats, use a longer lease"
+                "messages are being requeued and may be handled out of order, because the lease of a \
+                 prefetched message expired; if this repeats, use a longer lease (`lease_ms`)"
             );
             drop(self.start_release(state)); // wakes the caller at its end
         }

@@ -41,7 +41,7 @@ impl<T: 'static, C: Codec<T>> DecodeAsync<T> for C {
 
 impl<T: 'static> Decoder<T> {
     pub(crate) fn new(codec: impl Codec<T>) -> Self {
-        let fix = "a typed queue accepts only its own kind; to handle several kinds, use a `Router`";
+        let fix = "to handle more kinds than the typed queue's own, use a `Router`";
         let only = codec.queue_kind().map(|kind| Arc::new(OnlyKind { kind, others: UnknownKinds::new(fix) }));
         Self::Waiting(Arc::new(codec), only)
     }

@@ -99,8 +99,8 @@ impl UnknownKinds {
         if is_new {
             tracing::warn!(
                 target: LOG, queue = sighting.queue, kind,
-                "no route for this message kind, so its messages are postponed for up to 10 minutes (in case \
-                 a newer deploy handles them) and then dead-lettered; {}",
+                "no route for this message kind, so its messages are postponed for up to 10 minutes and then \
+                 dead-lettered; {}",
                 self.fix
             );
         }

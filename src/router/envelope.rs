@@ -21,8 +21,9 @@ impl Envelope {
             Self::Field(path) => path,
         };
         let json = json_of(message)?;
-        let payload = find(&json, path)?
-            .ok_or_else(|| format!("the payload field `{path}` is missing or null; check `payload_field`"))?;
+        let payload = find(&json, path)?.ok_or_else(|| {
+            format!("the payload field `{path}` is missing or null; check `payload_field` on the router")
+        })?;
         let opened =
             message.clone().with_body(payload.get().to_owned()).with_content_type("application/json");
         Ok(Some(Box::new(opened.with_content_encoding("identity"))))

@@ -115,8 +115,8 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
         return Reading::Kind(Cow::Borrowed(topic));
     }
     Reading::Missing(
-        "the message has no routing key to route by; publish it through an exchange, even if it is delayed, \
-         or set its kind with `with_kind`"
+        "the message has no routing key to route by; publish it through an exchange, or set its kind with \
+         `with_kind`"
             .into(),
     )
 }
@@ -199,8 +199,8 @@ fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>
     let mut kinds = listed_kinds(value)?;
     if kinds.is_empty() {
         let reason = format!(
-            "the router cannot read the message's kind from `{place}`, which holds a JSON object or an \
-             unusable list; route by a field or header that holds a string, or add a `fallback`"
+            "the router cannot read the message's kind from `{place}`, which holds a JSON object or array; \
+             route by a field or header that holds a string, or add a `fallback`"
         );
         return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
     }

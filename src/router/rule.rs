@@ -87,9 +87,9 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "the message's kind has no route, but its `windlass-kind` header has one, so that route is \
-                 used; use `Router::strict_kinds` to treat such messages as unknown, or `Router::new` to \
-                 always route by that header"
+                "a message was routed by its `windlass-kind` header, because the kind that the router read \
+                 has no route; add a route for that kind, or turn this fallback off with \
+                 `Router::strict_kinds`"
             );
         }
         Choice::Route(route)

@@ -100,7 +100,7 @@ fn too_many_deliveries(message: &Message, losses: Losses, broker: Capabilities) 
     } else if unsettled >= MAX_UNSETTLED && !has_survived_some {
         Some(format!("{unsettled} deliveries ended with a crash or a lost connection"))
     } else if message.attempt() > MAX_DELIVERIES && !broker.exact_attempts {
-        Some(format!("{} deliveries", message.attempt()))
+        Some(format!("{} deliveries exceed the limit of {MAX_DELIVERIES}", message.attempt()))
     } else {
         None
     }
@@ -135,21 +135,21 @@ pub(crate) fn announce(
         Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
             "a possible poison message is about to run alone; it will be dead-lettered after {MAX_UNSETTLED} \
-             crashes, or sooner if you set the environment variable `{POISON_IDS}` to its id (see \
+             crashes; to dead-letter it sooner, set the environment variable `{POISON_IDS}` to its id (see \
              `docs/poison_messages.md`)"
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
-            "a possible poison message is about to run alone, because it was in flight during many \
-             restarts; if the process crashes now, dead-letter the message by setting the environment \
-             variable `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
+            "a possible poison message is about to run alone after many restarts; if the process crashes \
+             now, set the environment variable `{POISON_IDS}` to the message's id to dead-letter it (see \
+             `docs/poison_messages.md`)"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
-                "a possible poison message is about to run alone; if the process crashes now, windlass \
-                 cannot count the crash on this queue, so dead-letter the message by setting the \
-                 environment variable `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
+                "a possible poison message is about to run alone; if the process crashes now, set the \
+                 environment variable `{POISON_IDS}` to the message's id to dead-letter it (see \
+                 `docs/poison_messages.md`)"
             );
             // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
             if broker.exact_attempts {

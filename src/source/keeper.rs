@@ -229,8 +229,8 @@ impl Keeper {
         catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
             self.warn(
                 &panic,
-                "the source panicked in `set_in_use`; the panic was caught, and the message is handled as \
-                 usual",
+                "the source panicked in `set_in_use`; the message is not affected, but the source has a bug \
+                 to fix",
             );
             true
         })
@@ -291,7 +291,11 @@ impl Keeper {
     fn follow_lease(&mut self) {
         let Some(before) = self.capabilities.lease else { return };
         let length = catch("renew leases", || self.source.capabilities().lease).unwrap_or_else(|panic| {
-            self.warn(&panic, "the source panicked in `capabilities`; keeping the previous lease duration");
+            self.warn(
+                &panic,
+                "the source panicked in `capabilities`; messages are not affected, but the source has a bug \
+                 to fix",
+            );
             None
         });
         self.capabilities.lease = length.or(Some(before));

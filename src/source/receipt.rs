@@ -121,8 +121,8 @@ impl Receipt {
 
 fn missing_token<T>() -> Error {
     let text = format!(
-        "the receipt has no token of the type `{}`; request the type that was passed to `with_token`, and \
-         use the receipt only with the source that issued it",
+        "the receipt has no token of the type `{}`; check that it comes from this source, and that \
+         `with_token` was given this type",
         type_name::<T>()
     );
     Error::new(ErrorKind::Stale, "read receipt").with_message(text)

@@ -79,8 +79,8 @@ fn end_request(group: &Group, number: u64) {
 /// Returns the reason why a member waits for the suspect of this queue.
 pub(crate) fn explain_suspect_of(queue: &str) -> String {
     format!(
-        "this process also consumes the queue {queue:?}, where a possible poison message must run \
-        alone, so all other queues in the process have to wait"
+        "messages have to wait while a possible poison message from the queue {queue:?} runs alone in this \
+         process"
     )
 }
 
