@@ -75,8 +75,8 @@ impl Kafka {
         match within(&SystemClock, NAMESAKE_LIMIT, self.clients.publisher.look_up(queue, Role::Main)).await {
             Some(Ok(_)) => tracing::warn!(
                 target: LOG, queue,
-                "using the consumer group's dead-letter queue, although a Kafka topic with the same name \
-                 exists; if you meant that topic, append `:topic` to the queue name"
+                "this queue name refers to a dead-letter queue, not to the Kafka topic with the same name; \
+                 to use the topic instead, append `:topic` to the name"
             ),
             Some(Err(error)) if is_missing(&error) => {}
             // The call itself reports an outage.

@@ -16,15 +16,15 @@ const UNLIMITED: i64 = -1;
 const RETENTION_MS: &str = "retention.ms";
 const RETENTION_BYTES: &str = "retention.bytes";
 
-const NO_ROOM: &str = "records near the cluster's size limit cannot be dead-lettered, and their retries will \
-    wait in memory, because windlass adds headers to them; to leave room, lower the main topic's \
+const NO_ROOM: &str = "the largest records cannot be dead-lettered, and their retries will wait in memory, \
+    because the cluster's size limit leaves no room for windlass's headers; lower the main topic's \
     `max.message.bytes` by 20%";
-const SHORT_RETENTION: &str = "Kafka may delete pending retries after a long delay or downtime, because the \
-    cluster does not allow a `retention.ms` of 30 days for the retry topic; ask the cluster's administrator \
-    to raise it, or keep retry delays short";
+const SHORT_RETENTION: &str = "Kafka may delete pending retries, because the cluster does not allow a \
+    `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below its \
+    retention";
 const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
-    cluster does not allow an unlimited `retention.bytes`; ask the cluster's administrator to raise it, or \
-    add a circuit breaker so that an outage causes fewer retries";
+    cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
+    outage";
 
 /// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
 #[derive(Clone, Copy, PartialEq)]

@@ -16,7 +16,7 @@ use super::clients::Clients;
 use super::connection::{partitions, persist};
 use super::copies::LONGEST_DELAY;
 use super::destinations::Destinations;
-use super::errors::Request;
+use super::errors::{CREATION_FIX, Request};
 use super::inspector::Inspector;
 use super::message::Outgoing;
 use super::names::{Role, Topic, Topics};
@@ -98,10 +98,9 @@ pub(super) async fn inspect(
         text = format!("{text}; {CHOICES}");
     }
     if let Some(optional) = rights.as_ref().and_then(RetryRights::refusal) {
-        text = format!(
-            "{text}; optionally, to store retries in Kafka instead of in memory, fix this too: {}",
-            describe([&optional])
-        );
+        let cause = describe([&optional]);
+        let without_fix = cause.strip_suffix(CREATION_FIX).filter(|_| text.contains(CREATION_FIX));
+        text = format!("{text}; also, retries would wait in memory: {}", without_fix.unwrap_or(&cause));
     }
     Err(first.clone().with_message(text))
 }
@@ -213,8 +212,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "some retries are stuck in the old retry topic, which is no longer read now that `topic_prefix` \
-             is set; run one consumer without `topic_prefix` until they are done"
+            "setting `topic_prefix` has left some retries unread in the old retry topic; run one consumer \
+             without `topic_prefix` until they are done"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")

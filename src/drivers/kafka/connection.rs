@@ -103,10 +103,17 @@ impl Cluster {
         let failure =
             lock(&self.failure).clone().filter(|(_, at)| SystemClock.now() < after(*at, FAILURE_LIFETIME));
         let fix = "check that the brokers are running, and that their `advertised.listeners` are reachable";
+        let describe = |failure: &Error| {
+            let text = failure.to_string();
+            let reason = text.trim_start_matches("connect: ").trim_start_matches("no connection: ");
+            format!("the last connection attempt failed: {reason}")
+        };
         let cause = match failure {
             Some((failure, _)) if is_over_quota(&failure) && is_over_quota(&error) => return error,
-            Some((failure, _)) if !failure.is_transient() || is_over_quota(&failure) => failure.to_string(),
-            Some((failure, _)) if error.operation() != failure.operation() => format!("{failure}; {fix}"),
+            Some((failure, _)) if !failure.is_transient() || is_over_quota(&failure) => describe(&failure),
+            Some((failure, _)) if error.operation() != failure.operation() => {
+                format!("{}; {fix}", describe(&failure))
+            }
             _ => fix.into(),
         };
         let details = error.message().map(|text| format!("{text}; ")).unwrap_or_default();

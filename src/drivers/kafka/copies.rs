@@ -47,7 +47,7 @@ impl Copies {
                 tracing::warn!(
                     target: LOG, topic = topic.name,
                     "a message will be retried earlier than requested, because windlass limits a retry delay \
-                     to 7 days on Kafka"
+                     to 7 days on Kafka; use shorter delays"
                 );
             });
         }

@@ -154,16 +154,18 @@ impl<'a> Request<'a> {
     }
 }
 
+/// The end of the error for a missing retry or dead-letter topic.
+pub(super) const CREATION_FIX: &str =
+    "; use `create_queue` on the main topic, with `group` in the URL (see `docs/brokers/kafka.md`)";
+
 fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     let purpose = match role {
         Role::Main => return missing(operation, topic),
         Role::Retries => "retry",
         Role::DeadLetters => "dead-letter",
     };
-    Error::new(ErrorKind::NotFound, operation).with_message(format!(
-        "the {purpose} topic {topic:?} does not exist; create it with `create_queue` and a `group` in the \
-         URL, or create it yourself (see `docs/brokers/kafka.md`)"
-    ))
+    Error::new(ErrorKind::NotFound, operation)
+        .with_message(format!("the {purpose} topic {topic:?} does not exist{CREATION_FIX}"))
 }
 
 /// Returns the error for a failed connection, or `None` if the code is about something else. A client that
@@ -193,8 +195,8 @@ pub(super) fn of_connection(code: Code, reason: &str, has_connected: bool) -> Op
         Code::SSL if reason.contains("certificate verify failed") => {
             let first = crate::network::tls::trust_store_fix();
             permanent(&format!(
-                "; {first}set `tls_ca_file`, and also `tls_verify=ca` if the certificate is for a different \
-                 host name"
+                "; {first}set `tls_ca_file`; if the certificate is for another host name, also set \
+                 `tls_verify=ca`"
             ))
         }
         Code::SSL | Code::BrokerTransportFailure

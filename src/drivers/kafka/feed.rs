@@ -181,8 +181,8 @@ impl Feed {
     fn warn_of_truncation(&self, partition: i32, offset: i64) {
         tracing::warn!(
             target: LOG, topic = self.topic.name, partition, offset,
-            "the partition was truncated or recreated; reading it from an earlier offset, so some records \
-             may be redelivered"
+            "some records may be redelivered, because the partition was truncated or recreated; windlass is \
+             reading it again from an earlier offset"
         );
     }
 

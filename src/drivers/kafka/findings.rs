@@ -10,8 +10,8 @@ use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
-const GAPS: &str = "are stalled at the limit of about 1,000 unfinished records per partition, and will \
-    resume when earlier records finish; look for slow handlers, or for a warning that retries wait in memory";
+const GAPS: &str = "are stalled, because each has about 1,000 unfinished records; look for slow handlers, or \
+    for a warning that retries wait in memory";
 const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
     exceeded quota, or a transaction that a producer has left open";
 const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
@@ -67,10 +67,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         let cause = error.message().unwrap_or_default();
         findings.warn(
             "retries",
-            format!(
-                "retries will wait in this process's memory until the retry topic {topic:?} can be used: \
-                 {cause}"
-            ),
+            format!("retries will wait in this process's memory instead of in topic {topic:?}: {cause}"),
         );
     }
     if let Some(text) = about_partitions(DELAYS, |feed| feed.partitions_that(Partition::has_too_many_delays))
@@ -102,17 +99,17 @@ fn describe_corruption(
     Corruption { batch, .. }: &Corruption,
 ) -> Option<String> {
     Some(format!(
-        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch cannot be \
-         decoded ({}); make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`)",
+        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch is corrupt; \
+         make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`): {}",
         topic.name, batch.offset, batch.reason
     ))
 }
 
 fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
     Some(format!(
-        "a corrupt batch is blocking a partition; skipping the batch loses its records; to skip it, let \
-         earlier records finish, stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets \
-         --execute --group {:?} --topic {}:{partition} --to-offset {}`",
+        "to skip the corrupt batch and lose its records, stop the consumers once earlier records have \
+         finished, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
+         {}:{partition} --to-offset {}`",
         topic.group, topic.name, corruption.end?
     ))
 }

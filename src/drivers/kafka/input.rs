@@ -135,8 +135,8 @@ impl Input {
         started.await.unwrap_or_else(|| {
             tracing::warn!(
                 target: LOG, topic = feed.topic.name,
-                "still trying to commit the starting offsets of some partitions; until that succeeds, a \
-                 crash or rebalance could skip records, because of `auto.offset.reset=latest`"
+                "a crash or rebalance could skip records, because the starting offsets for \
+                 `auto.offset.reset=latest` have not been committed yet; retrying the commit"
             );
             Ok(())
         })

@@ -133,8 +133,8 @@ impl Login {
             AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
         result.recv_timeout(LIMIT).map_err(|_| {
             let text =
-                "failed to get the credentials; check that the credentials function does not panic, and that \
-                 the Tokio runtime that opened the broker is still running and is not blocked";
+                "the credentials function panicked or did not return in time; check that function, and that \
+                 the Tokio runtime is running and not blocked";
             Error::new(ErrorKind::Other, "connect").with_message(text)
         })?
     }

@@ -50,14 +50,14 @@ const PRIVATE: [&str; 8] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DU
 const COPY_PREFIX: &str = "windlass:";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const RETRY_TOPIC: &str = "redriven records go to this group's retry topic, which only windlass reads, \
-        so that other groups do not see them twice; their original key, partition and timestamp are kept in \
-        headers";
-    const PARTITION: &str = "a copied record may land in a different partition than the original, because \
-        its key is hashed as in Kafka's Java client; records with the same key stay together";
-    const AGE: &str = "a copied record may get the current time as its timestamp, so that Kafka does not \
-        delete it as too old; the original timestamp is kept in the `windlass-timestamp` header (see \
-        `docs/brokers/kafka.md`)";
+    const RETRY_TOPIC: &str = "redriven records go to this group's retry topic instead of the main topic, so \
+        that other groups do not see them twice; no action is needed, as headers keep their original key, \
+        partition and timestamp";
+    const PARTITION: &str = "moved or imported records may change partition, because windlass hashes keys \
+        like Kafka's Java client; no action is needed, as records with the same key stay together";
+    const AGE: &str = "moved or imported records may get the current time as their timestamp, so that Kafka \
+        does not delete them as too old; no action is needed, as the `windlass-timestamp` header keeps the \
+        original";
     match command {
         Copying::Redrive => vec![RETRY_TOPIC],
         Copying::Move | Copying::Import => vec![PARTITION, AGE],

@@ -117,8 +117,8 @@ fn headers<'a>(record: &'a BorrowedMessage<'_>) -> SmallVec<[RawHeader<'a>; 4]> 
             Ok(name) => headers.push((name, value)),
             Err(_) => tracing::warn!(
                 target: LOG, topic = record.topic(), partition = record.partition(), offset = record.offset(),
-                "dropped a record header, because its name is not valid UTF-8; the record is delivered \
-                 without that header"
+                "a record is being delivered without one of its headers, because the header's name is not \
+                 valid UTF-8; if you need that header, rename it in the producer"
             ),
         }
     }

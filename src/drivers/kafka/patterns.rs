@@ -48,9 +48,8 @@ impl Patterns {
             Err(error) if inspector.stop.is_cancelled() => return Err(error),
             Err(error) if self.is_first_mention(name) => tracing::warn!(
                 target: LOG, topic = name, error = %Escaped(Chain(&error)),
-                "skipping a topic that matches the pattern, because it may be another group's retry topic; \
-                 windlass failed to read the topic to find out, and will try again at the next metadata \
-                 refresh"
+                "a topic that matches the pattern is not being consumed yet, because windlass failed to \
+                 check whether it is another group's retry topic; retrying at the next metadata refresh"
             ),
             Err(error) => {
                 tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")
@@ -74,8 +73,8 @@ pub(super) async fn find(
     {
         tracing::warn!(
             target: LOG, topic,
-            "skipping a topic that matches the pattern, because a name that ends with `.dlq` marks a \
-             dead-letter queue; to read the topic, open it separately with `:topic` appended to its name"
+            "skipping a topic that matches the pattern, because its name ends with `.dlq`; to consume it, \
+             open a separate source with `:topic` appended to the name"
         );
     }
 

@@ -25,8 +25,8 @@ impl Selection {
         let list: BTreeSet<_> = name.split(',').map(|queue| queue.trim().to_owned()).collect();
         if list.iter().any(|queue| is_dead_letter_queue(queue)) {
             return Err(invalid(format!(
-                "{name:?} includes a dead-letter queue; open it separately (for an ordinary topic whose name \
-                 ends with `.dlq`, append `:topic`, as in `pay.dlq:topic`)"
+                "{name:?} includes a dead-letter queue; open it separately, or append `:topic` to its name \
+                 if it is an ordinary topic"
             )));
         }
         if !name.starts_with('^') {

@@ -39,9 +39,9 @@ impl Timestamps {
                         let error = Chain(&error);
                         tracing::warn!(
                             target: LOG, topic, error = %Escaped(&error),
-                            "records copied to the topic get the current time as their timestamp, because \
+                            "moved or imported records get the current time as their timestamp, because \
                              windlass failed to read the topic's retention settings; no action is needed, as \
-                             the original timestamp is kept in the `windlass-timestamp` header"
+                             the `windlass-timestamp` header keeps the original"
                         );
                         Duration::ZERO
                     }

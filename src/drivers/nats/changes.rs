@@ -22,8 +22,8 @@ pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: boo
             Key::Number(if is_delivered { -sequence } else { sequence })
         }
         _ => Key::Fixed(
-            "windlass does not change messages in a stream that was created by another application, or that \
-             other consumers may read; use the `nats stream` commands instead",
+            "windlass does not modify a stream that another application or consumer may use; use the `nats \
+             stream` commands instead",
         ),
     }
 }

@@ -163,7 +163,7 @@ pub(super) fn is_full(consumer: &Consumer) -> bool {
 pub(super) fn warn_of_ack_limit(consumer: &Consumer, is_blocked: bool, findings: &mut Findings) {
     let limit = consumer.config.max_ack_pending;
     let fault = format!(
-        "stops delivering new messages when it has {limit} in flight or waiting for a retry; raise its \
+        "stops delivering new messages while {limit} are in flight or waiting for a retry; raise its \
          `max_ack_pending`"
     );
     if is_blocked {
@@ -181,8 +181,8 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     };
     let name = &stream.name;
     let fault = if !stream.is_own() || stream.is_claim() {
-        "was not created by `create_queue`, so it cannot store dead letters or redriven messages; choose \
-         another queue, and create it with `create_queue`"
+        "was not created by `create_queue`; use a new queue for dead letters or redriven messages, and \
+         create it with `create_queue`"
             .into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
         "is stored in memory, so it will lose its messages when the server stops; delete it, and create it \

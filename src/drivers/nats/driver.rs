@@ -101,9 +101,8 @@ impl NatsDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "requeued messages may be redelivered out of order, because NATS first redelivers those left \
-                 over from an earlier shutdown; to avoid this, lower `max_prefetch`, or leave more time \
-                 between restarts"
+                "requeued messages may be redelivered out of order, because messages from the previous \
+                 shutdown are still waiting; leave more time between restarts, or lower `max_prefetch`"
             );
         }
     }

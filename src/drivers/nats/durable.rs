@@ -153,7 +153,7 @@ impl Durable {
     /// Returns an error unless the consumer is known to deliver bodies. Fetching then stops until it has been read.
     pub(super) async fn check_bodies(&self, session: &Arc<Session>) -> Result<()> {
         let text = "messages are arriving without bodies; turn off `headers_only` on the JetStream consumer, \
-            and allow the user to request consumer info, so that windlass can check that setting";
+            and allow the user to publish to `$JS.API.CONSUMER.INFO.<stream>.*`";
         let unknown = Error::new(ErrorKind::Unsupported, "receive").with_message(text);
         match self.read_briefly(session, "receive").await {
             Ok(Some(found)) if found.config.headers_only => checks::may_fetch(&found, self.is_own),

@@ -74,7 +74,7 @@ pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error
 pub(super) fn reserved_key(operation: &'static str) -> Error {
     Error::new(ErrorKind::Refused, operation).with_transient(true).with_message(
         "the message was not stored, because an earlier publish with the same deduplication key failed or is \
-         still in progress; try again later (NATS 2.10 blocks the key until the duplicate window ends)",
+         still in progress; try again later (on NATS 2.10, after the stream's duplicate window)",
     )
 }
 

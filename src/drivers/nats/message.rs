@@ -60,13 +60,21 @@ pub(super) fn group(message: &Message) -> Option<&str> {
 }
 
 /// The caveat of every copy.
-pub(super) const MOVED_HEADERS: &str = "`Nats-Msg-Id` and other `Nats-` headers move into the \
-    `windlass-properties` header, so that the server does not drop a copied message as a duplicate";
+pub(super) const MOVED_HEADERS: &str = "redriven, moved or imported messages keep `Nats-Msg-Id` and other \
+    `Nats-` headers inside the `windlass-properties` header, so that the server does not drop them as \
+    duplicates; no action is needed";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const SUBJECT: &str = "each copy keeps its original subject in the `windlass-subject` header; if other \
-        applications share the stream, redriven messages go to a separate stream that only windlass reads";
-    if command == Copying::Export { Vec::new() } else { vec![MOVED_HEADERS, SUBJECT] }
+    const SUBJECT: &str = "moved or imported messages keep their original subject in the `windlass-subject` \
+        header; no action is needed";
+    const SHARED: &str = "if other applications share the stream, redriven messages go to a separate stream \
+        that only windlass reads; no action is needed, as the `windlass-subject` header keeps their original \
+        subject";
+    match command {
+        Copying::Redrive => vec![MOVED_HEADERS, SHARED],
+        Copying::Move | Copying::Import => vec![MOVED_HEADERS, SUBJECT],
+        Copying::Export => Vec::new(),
+    }
 }
 
 /// Returns the consumer of a dead letter, and the lines of its producer if headers cannot express them.

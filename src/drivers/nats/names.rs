@@ -118,8 +118,8 @@ impl Names {
         let dead_letters =
             options.dead_letter_queue.clone().unwrap_or_else(|| default_dead_letters(queue, group));
         if dead_letters == redrive_queue(queue, group) {
-            let text = "this source also reads its dead-letter queue, so dead letters would be redelivered \
-                to the handler that failed them; set `dead_letter_queue` to another queue";
+            let text = "`dead_letter_queue` names the queue for redriven messages, so dead letters would be \
+                redelivered to the handler; choose another queue";
             return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
         }
         Ok(Self { queue: queue.into(), group: group.into(), dead_letters, exclusive: None })

@@ -138,8 +138,8 @@ impl Publisher {
             if !found.is_own() || !found.allow_msg_schedules {
                 return Err(Error::new(ErrorKind::Unsupported, "publish after a delay").with_message(
                     format!(
-                        "stream \"{stream}\" does not support delayed messages; use a new queue, and create \
-                         it with `create_queue` on NATS 2.12 or later, without `max_bytes` in the URL"
+                        "stream \"{stream}\" does not support delayed messages; they need a queue that \
+                         `create_queue` created on NATS 2.12 or later, without `max_bytes` in the URL"
                     ),
                 ));
             }

@@ -207,7 +207,9 @@ impl End {
     fn of(frame: &Frame) -> Result<Self> {
         let error =
             |kind, text| Err(Error::new(kind, "receive").with_message(format!("the server reports: {text}")));
-        match frame.status().unwrap_or((0, "a reply without a status")) {
+        match frame.status().unwrap_or((0, "")) {
+            (0, "") => Err(Error::new(ErrorKind::Refused, "receive")
+                .with_message("the server's reply to a pull request has no status code")),
             (408, "Requests Pending") | (409, "Exceeded MaxWaiting") => Ok(Self::Crowded),
             (404 | 408, _) | (409, "Batch Completed" | "Leadership Change" | "Server Shutdown") => {
                 Ok(Self::Done)

@@ -65,8 +65,9 @@ impl Queue {
             let error = missing(api.operation, queue);
             let text = error.message().unwrap_or_default().to_owned();
             match is_dead_letter_queue(queue) && !queue.contains('@') {
-                true => error
-                    .with_message(format!("{text}, or set the `group` option if you use an existing stream")),
+                true => error.with_message(format!(
+                    "{text}; for another application's stream, set the `group` option to the consumer's name"
+                )),
                 false => error,
             }
         })
@@ -125,8 +126,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing; create it with `create_queue`; windlass tried to, but \
-                         failed: {reason}"
+                        "queue \"{queue}\" is missing; create it with `create_queue`; creating it \
+                         automatically failed: {reason}"
                     ))
                 })?
             }

@@ -172,7 +172,11 @@ impl Settler<'_> {
         }
         let last = match durable.read_briefly(self.session, "settle").await {
             Ok(found) => found.map_or(0, |found| found.delivered.stream_seq),
-            Err(error) => return Err(Error::new(ErrorKind::Disconnected, "settle").with_source(error)),
+            Err(error) => {
+                return Err(Error::new(ErrorKind::Disconnected, "settle")
+                    .with_message("failed to check whether the delivery is still valid")
+                    .with_source(error));
+            }
         };
         for ((token, _), result) in batch.iter().zip(results) {
             if is_ours(token) && is_earlier(token) && last < token.sequence() {
@@ -197,8 +201,7 @@ impl Settler<'_> {
             // A nak cannot carry the cause, so the handler would get the message again.
             Action::Retry { message, .. } if DeadLetter::pending(message).is_some() => {
                 return keep(
-                    "the dead-letter queue refused the message, so the message will wait in memory for \
-                     another try",
+                    "dead-lettering failed, so the message will wait in memory until windlass tries again",
                 );
             }
             Action::Retry { .. } if is_last_delivery() => {

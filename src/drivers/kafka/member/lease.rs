@@ -36,8 +36,9 @@ pub(super) fn run(consumer: &Consumer, ended: &CancellationToken) {
         if is_expired && !was_expired {
             tracing::warn!(
                 target: LOG, group = %Escaped(&shared.first.group),
-                "cancelling the running handlers, because the group coordinator did not respond within the \
-                 session timeout; their records will be redelivered; check the connection to the brokers"
+                "running handlers are being cancelled and their records will be redelivered, because the \
+                 group coordinator did not respond within the session timeout; check the connection to the \
+                 brokers"
             );
         }
         pause(TICK, ended);

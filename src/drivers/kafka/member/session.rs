@@ -78,8 +78,8 @@ pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &Cancellat
                 request_timeout = clients.cluster.options.longest_request_timeout();
                 tracing::warn!(
                     target: LOG, group = %Escaped(&shared.first.group), ?request_timeout,
-                    "offset commits are timing out; rejoining the group with a longer request timeout, which \
-                     causes a rebalance; to avoid this in future, raise `socket.timeout.ms`"
+                    "offset commits are timing out, so windlass is rejoining the group with a longer request \
+                     timeout; to avoid this rebalance in future, raise `socket.timeout.ms`"
                 );
             }
             Err(End::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
@@ -387,9 +387,8 @@ impl Session<'_> {
         if self.shared.failure().is_none() {
             tracing::warn!(
                 target: LOG, group = self.shared.first.group,
-                "not consuming yet, because another group member has the same `group.instance.id`; after a \
-                 crash, this ends when the old session expires; if it persists, give each process a unique \
-                 id"
+                "not consuming yet, because another group member has the same `group.instance.id`; give each \
+                 process a unique id, or after a crash, wait for the old session to expire"
             );
         }
         refusal.with_transient(true)
