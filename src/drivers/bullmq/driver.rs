@@ -96,8 +96,8 @@ impl BullDriver {
         let id = job.id().to_owned();
         tracing::error!(
             target: LOG, id, error = %Escaped(Chain(error)),
-            "a scheduled job is postponed, because windlass failed to add the job scheduler's next job, \
-             without which the schedule would end; retrying in 10 s"
+            "a scheduled job is postponed, because windlass failed to schedule its next run; retrying in 10 \
+             s"
         );
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
@@ -112,9 +112,9 @@ impl BullDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue.name, strategy = %Escaped(strategy),
-                "windlass cannot run a custom backoff strategy, so jobs that have one are retried with the \
-                 consumer's own delays; to get the same delays as in Node.js, give the jobs a `fixed` or \
-                 `exponential` backoff"
+                "jobs with a custom backoff strategy are retried with the consumer's retry delays, because \
+                 windlass cannot run that strategy; to set delays per job, use a `fixed` or `exponential` \
+                 backoff"
             );
         }
     }

@@ -40,9 +40,9 @@ const NOT_INHERITED: [&str; 15] = [
 ];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const NEW_JOB: &str = "each copy is a new job, with a new id and `timestamp`; it keeps the original's \
-                           name, data and options, except `jobId`, `deduplication`, `delay`, `lifo`, and the \
-                           flow and scheduler options";
+    const NEW_JOB: &str = "moved or imported jobs get a new id and `timestamp`, and lose their `jobId`, \
+                           `deduplication`, `delay`, `lifo`, flow and scheduler options; their name, data \
+                           and other options are kept";
     if matches!(command, Copying::Move | Copying::Import) { vec![NEW_JOB] } else { Vec::new() }
 }
 

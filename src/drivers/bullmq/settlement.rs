@@ -155,8 +155,8 @@ fn report_blocked(queue: &Queue, job: &Job, step: &Step) {
     }
     tracing::warn!(
         target: LOG, queue, id,
-        "a parent job will be retried although it was acked, because it cannot complete until all its child \
-         jobs have finished"
+        "a parent job was acked before all its child jobs had finished, so it cannot complete yet and will \
+         be retried"
     );
 }
 

@@ -108,8 +108,8 @@ impl Checks<'_> {
                 ("", _) if !is_chosen || !is_first => {
                     let text = format!(
                         "the dead-letter queue \"{dead_letters}\" does not exist, so dead letters will stay \
-                         in their original queue; create it with `create_queue`, as a user who has `INSERT` \
-                         on `windlass.queues`"
+                         in their original queue; create it with `create_queue`, which requires `INSERT` on \
+                         `windlass.queues`"
                     );
                     findings.warn("dead-letter queue", text);
                     return Ok(choose_key(found, findings));
@@ -175,8 +175,8 @@ impl Checks<'_> {
         if let Some(holder) = holder {
             let dead = dead.map_or("many".to_owned(), |dead| dead.to_string());
             let text = format!(
-                "vacuum cannot remove {dead} deleted messages, so receiving is slower and new messages can \
-                 arrive out of order; vacuum is blocked by {holder}"
+                "receiving is slower and may be out of order, because vacuum cannot remove {dead} deleted \
+                 messages; vacuum is blocked by {holder}"
             );
             findings.warn("old snapshot", text);
         }
@@ -190,12 +190,12 @@ fn choose_key(found: &Row, findings: &mut Findings) -> RowKey {
     if key == RowKey::Number {
         let fix = match found.get("has_children") {
             true => {
-                "`windlass.messages` is partitioned, so queries depend on fresh planner statistics; run \
-                 `ANALYZE` on the table regularly, or use an unpartitioned table"
+                "`windlass.messages` is partitioned; run `ANALYZE` on the table regularly, or use an \
+                 unpartitioned table"
             }
             false => {
-                "the user has only column-level privileges, which rule out the fastest query; grant table \
-                 access with `GRANT SELECT ON windlass.messages`"
+                "the user has only column-level privileges; grant table access with `GRANT SELECT ON \
+                 windlass.messages`"
             }
         };
         findings.warn("row key", format!("receiving messages can become slow, because {fix}"));

@@ -306,17 +306,16 @@ fn result(state: State, action: &Action, claimed: bool) -> Result<()> {
     let stale = Error::new(ErrorKind::Stale, "settle");
     match (state, action) {
         (State::Settled, Action::Remove) if claimed => Err(stale.with_message(
-            "the handler called `postgres::claim`, but did not commit a transaction that runs \
-             `windlass.ack`; commit one before the handler returns",
+            "the handler called `postgres::claim`, but did not commit the ack; run `windlass.ack` in your \
+             transaction, and commit before the handler returns",
         )),
         // The handler has acked the message.
         (State::Gone, _) if claimed => Ok(()),
         // A locked message needs no lease, because no other consumer can receive it.
         (State::Settled, _) | (State::Locked, Action::Extend) => Ok(()),
         (State::Locked, _) => Err(stale.with_message(
-            "an open transaction has locked the message's row, so \
-                                                      the message cannot be settled; if this persists, find \
-                                                      that transaction in `pg_stat_activity` and end it",
+            "an open transaction has locked the message's row; if this persists, find that transaction in \
+             `pg_stat_activity` and end it",
         )),
         (State::Gone | State::Stale, _) => Err(stale),
     }

@@ -191,8 +191,8 @@ pub(super) fn classify_login(error: tokio_postgres::Error, user: &str) -> Error 
     let (kind, transient) = of_pooler.unwrap_or_else(|| kind_of(refusal.code()));
     let mut text = explain_login(refusal).map_or_else(|| without(user, refusal.message()), Into::into);
     if *refusal.code() == SqlState::INSUFFICIENT_PRIVILEGE {
-        text += "; connecting requires `GRANT CONNECT` on the database, and the privilege to change each \
-                 setting in `options`";
+        text += "; the user needs `GRANT CONNECT` on the database, and permission to set anything in the \
+                 `options` parameter";
     }
     Error::new(kind, "connect").with_transient(transient).with_message(text)
 }
@@ -209,8 +209,8 @@ fn of_client(error: tokio_postgres::Error) -> Error {
         ),
         "server does not support TLS" => (
             ErrorKind::Disconnected,
-            "TLS is disabled on the server; turn on `ssl` there, or set `sslmode=disable` and remove any \
-             `tls` settings",
+            "TLS is disabled on the server; set `ssl = on` in `postgresql.conf`, or connect with \
+             `sslmode=disable` and no `tls` settings",
         ),
         "server did not use channel binding" => (
             ErrorKind::Unauthorized,

@@ -112,8 +112,8 @@ impl Shared {
             self.lock().has_ended = true;
             tracing::warn!(
                 target: "windlass::postgres", error = %Escaped(&error),
-                "the server refused `pg_notify`, so consumers in other processes will find new messages \
-                 only by polling; this adds a short delay, but no messages are lost"
+                "new messages may be delivered slightly later, because the server refused `pg_notify`; \
+                 consumers in other processes will poll instead, and no messages are lost"
             );
         } else {
             tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not notify consumers");

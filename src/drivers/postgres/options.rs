@@ -76,7 +76,7 @@ impl Options {
         let passfile = parameters.get("passfile").map(Into::into).or_else(|| parameters.at_home(".pgpass"));
         let source_connections = parameters.number("source_connections")?.unwrap_or(SOURCE_CONNECTIONS);
         if source_connections == 0 {
-            return Err(parameters.refuse("source_connections", "must be at least 1"));
+            return Err(parameters.refuse("source_connections", "`source_connections` must be at least 1"));
         }
         let options = Self {
             source_connections,
@@ -92,7 +92,7 @@ impl Options {
 
     fn refuse_unsupported(&self, parameters: &Parameters) -> Result<()> {
         let refuse = |name, fix| {
-            Err(parameters.refuse(name, &format!("this setting is not supported; remove it, and {fix}")))
+            Err(parameters.refuse(name, &format!("`{name}` is not supported; remove it, and {fix}")))
         };
         for (name, harmless, fix) in UNSUPPORTED {
             if parameters.get(name).is_some_and(|value| !harmless.contains(&value)) {

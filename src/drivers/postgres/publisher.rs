@@ -177,9 +177,8 @@ impl Outlet for Broadcaster {
 /// Returns an error if a commit that has succeeded may lack its standbys.
 pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> {
     if session.is_cancelled() {
-        let text = "the message is stored on the primary, but a timeout may have cancelled the wait for a \
-                    synchronous standby, so a failover could lose the message; publishing it again may \
-                    create a duplicate";
+        let text = "the message is stored on the primary, but may not have reached the synchronous standby, \
+                    so a failover could lose it; publishing it again may create a duplicate";
         return Err(Error::new(ErrorKind::Timeout, operation).with_message(text));
     }
     Ok(())

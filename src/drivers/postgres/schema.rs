@@ -109,8 +109,8 @@ impl Found {
                 Some("the `windlass` schema is out of date, but still works")
             }
             Self::Replaced => Some(
-                "the `SCHEMA` script of an older windlass version has overwritten functions in the \
-                 `windlass` schema with outdated ones",
+                "an older windlass version's `SCHEMA` script has overwritten functions in the `windlass` \
+                 schema",
             ),
             Self::Missing | Self::Current(_) => None,
         }

@@ -118,8 +118,8 @@ impl Watcher {
                     let error = Chain(&error);
                     tracing::warn!(
                         target: "windlass::postgres", error = %Escaped(&error),
-                        "failed to run `LISTEN`, so sources will find new messages only by polling; this \
-                         adds a short delay, but no messages are lost"
+                        "new messages may be delivered slightly later, because windlass failed to run \
+                         `LISTEN`; consumers will poll instead, and no messages are lost"
                     );
                 }
             }

@@ -34,8 +34,8 @@ const MAX_PAGES: usize = 1_000;
 const MAX_RETURNING: usize = 20_000;
 
 const SHARED: Key = Key::Fixed(
-    "windlass does not change entries in a stream that has other consumer groups or was created by another \
-     application; to skip entries, use `XGROUP SETID`",
+    "windlass does not change a stream that has other consumer groups or was created by another application; \
+     to skip entries instead, use `XGROUP SETID`",
 );
 
 /// The last delivered entry of a stream, and the entries whose lease is over.

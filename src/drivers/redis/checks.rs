@@ -55,8 +55,13 @@ impl Checks {
                 match check_writable(operation, chosen).await {
                     // An open source still handles the good messages.
                     Err(error) if !is_first && (is_denial(&error) || error.kind() == ErrorKind::NotFound) => {
-                        findings
-                            .warn("chosen dead-letter queue", format!("dead-lettering will fail: {error}"));
+                        findings.warn(
+                            "chosen dead-letter queue",
+                            format!(
+                                "dead-lettering will fail, because the dead-letter queue is missing or not \
+                                 writable: {error}"
+                            ),
+                        );
                         is_permitted = false;
                     }
                     checked => checked?,
@@ -68,8 +73,8 @@ impl Checks {
         if joined.is_held_back {
             findings.warn(
                 "unused group",
-                "the stream keeps growing, because acked entries are not deleted until the consumer group \
-                 `windlass` has also read them; if that group is unused, remove it with `XGROUP DESTROY`",
+                "the stream keeps growing, because entries are kept until the consumer group `windlass` has \
+                 also read them; if that group is unused, remove it with `XGROUP DESTROY`",
             );
         }
         if joined.lacks_dead_letters {
@@ -102,13 +107,8 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
     match queue.run::<(bool, bool)>(operation, &queue.short_script(&scripts::OWNER, &[])).await {
         Ok((false, _)) if rules == ["+xtrim"] => Ok(true),
         Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
-            findings.warn(
-                "permissions",
-                format!(
-                    "retries and some other operations may fail, although receiving and acking still work, \
-                     because {text}"
-                ),
-            );
+            findings
+                .warn("permissions", format!("retries and some other operations may fail, because {text}"));
             Ok(false)
         }
         Err(error) if !is_denial(&error) => Err(error),

@@ -17,17 +17,16 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
     if let Some(first) = skipped {
         tracing::warn!(
             target: LOG, queue = name, group, first,
-            "some stream entries will not be delivered, because the consumer group has skipped them; move \
-             the group back with `XGROUP SETID` to deliver them, or discard them with `XDEL` (see \
-             `docs/brokers/redis.md`)"
+            "the consumer group has skipped some stream entries, so they will not be delivered; to deliver \
+             them, move the group back with `XGROUP SETID` (see `docs/brokers/redis.md`)"
         );
     }
     if let Some(consumer) = deleted {
         tracing::warn!(
             target: LOG, queue = name, group, consumer,
-            "messages left pending by a crashed process may never be redelivered, because a windlass \
-             consumer was deleted from the group; exclude windlass from cleanup jobs that run `XGROUP \
-             DELCONSUMER` (see `docs/brokers/redis.md`)"
+            "a windlass consumer was deleted from the group, so a crashed process's pending messages may \
+             never be redelivered; do not run `XGROUP DELCONSUMER` on windlass's consumers (see \
+             `docs/brokers/redis.md`)"
         );
     }
     match problem.as_deref().map(Reply::new) {
@@ -38,8 +37,8 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
         Some(reply) => {
             tracing::warn!(
                 target: LOG, queue = name, error = %Escaped(&reply),
-                "failed to run the periodic check that restores pending messages after an `XGROUP \
-                 DELCONSUMER`; consuming continues, and windlass will repeat the check"
+                "failed to check whether `XGROUP DELCONSUMER` has removed pending messages; windlass will \
+                 try again, and no action is needed unless this persists"
             );
         }
         None => {}
@@ -49,7 +48,7 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
 pub(super) fn report_restored(queue: &Queue, count: u64) {
     tracing::warn!(
         target: LOG, queue = queue.name, count,
-        "restored in-flight messages that had been removed from their consumer group, so they are not lost; \
-         run `XGROUP DELCONSUMER` only on consumers that have no pending entries"
+        "restored in-flight messages that had been removed from their consumer group, so nothing is lost; to \
+         prevent this, do not run `XGROUP DELCONSUMER` on windlass's consumers"
     );
 }

@@ -92,8 +92,8 @@ impl Group {
         if is_lost {
             tracing::warn!(
                 target: LOG, queue = queue.name, group = queue.group, after = created_at,
-                "the consumer group was missing, so windlass created it again, and some messages may be \
-                 redelivered; to remove a group permanently, stop its consumers first"
+                "some messages may be redelivered, because the consumer group was missing and windlass \
+                 created it again; if you meant to remove the group, stop its consumers first"
             );
         }
         if is_foreign {

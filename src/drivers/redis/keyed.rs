@@ -16,11 +16,10 @@ use crate::error::{Error, ErrorKind, Result};
 
 const CONVERT: &str = "convert queue";
 
-const SHARED: &str = "a stream that has consumer groups other than `windlass`, or was created by another \
-                      application, cannot be converted; create a new keyed queue, and move the messages to \
-                      it";
-const BUSY: &str = "messages were still in flight after waiting for one lease, so the queue was not \
-                    converted; stop the consumers, or try again with a longer `lease_ms` in the URL";
+const SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
+                      by another application; create a new keyed queue, and move the messages to it";
+const BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
+                    or try again with a longer `lease_ms` in the URL";
 
 /// The pause while a conversion waits for the messages in flight.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -81,9 +81,8 @@ impl Limits {
         if is_new && let Some(omitted) = self.restrictions.admit(now) {
             tracing::warn!(
                 target: LOG, omitted = (omitted > 0).then_some(omitted), limit = %Escaped(name), key = %Escaped(pause_key),
-                "this process will ignore pauses of the shared limit, because the Redis user lacks the \
-                 permission to read the limit's pause key; grant access to that key (see \
-                 `docs/brokers/redis.md`)"
+                "this process will ignore pauses of the shared limit, because the Redis user cannot read the \
+                 limit's `.pause` key; add that key to the user's ACL rules"
             );
         }
     }

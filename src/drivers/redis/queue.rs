@@ -14,7 +14,7 @@ use super::{LOG, scripts};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_denial, may_pass};
 use crate::drivers::redis_client::lua::milliseconds;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::{missing, taken};
 use crate::source::Body;
 
@@ -143,11 +143,12 @@ impl Queue {
     }
 
     pub(super) fn warn_of_growth(&self) {
+        let key = self.stream.trim();
         tracing::warn!(
-            target: LOG, queue = self.name, key = self.stream.trim(),
-            "the stream will keep growing: it was not created by `create_queue`, so windlass will not delete \
-             acked entries; trim the stream yourself, or let windlass delete them by setting the Redis key \
-             in the `key` field to `yes`"
+            target: LOG, queue = self.name, key = key.as_str(),
+            "the stream will keep growing, because it was not created by `create_queue`; trim it yourself, \
+             or run `SET {key} yes` to let windlass delete acked entries",
+            key = Escaped(&key)
         );
     }
 

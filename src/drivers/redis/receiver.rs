@@ -281,9 +281,8 @@ impl Receiver {
                 let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| message::text(name)).collect();
                 tracing::warn!(
                     target: LOG, queue = name, ?fields,
-                    "a stream entry has no body field, so the message's body is empty; set \
-                     `SourceOptions::body` to `Body::Field` with one of the entry's fields, or to \
-                     `Body::AllFields`"
+                    "a message's body is empty, because its stream entry has no body field; set \
+                     `SourceOptions::body` to `Body::Field` to read another field, or to `Body::AllFields`"
                 );
             });
         }

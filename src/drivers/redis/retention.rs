@@ -7,7 +7,7 @@ use super::{LOG, scripts};
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::{Trim, Trimmed, Trimmer};
-use crate::error::Result;
+use crate::error::{Escaped, Result};
 
 /// The reply of `retention.lua`.
 type Step = (u64, u64, Option<String>, u64, Option<String>);
@@ -46,6 +46,7 @@ async fn trim(queue: &Queue, Trim { limits, batch }: Trim, warning: &Once) -> Re
 }
 
 fn warn(queue: &Queue, obstacle: &str) {
+    let key = queue.stream.trim();
     match obstacle.strip_prefix("group ") {
         Some(group) => tracing::warn!(
             target: LOG, queue = queue.name, group,
@@ -53,10 +54,10 @@ fn warn(queue: &Queue, obstacle: &str) {
              acked them; if that group is unused, remove it with `XGROUP DESTROY`"
         ),
         None => tracing::warn!(
-            target: LOG, queue = queue.name, key = queue.stream.trim(),
+            target: LOG, queue = queue.name, key = key.as_str(),
             "the dead-letter retention limits do not apply, because another application created this stream; \
-             trim the stream yourself, or apply the limits by setting the Redis key in the `key` field to \
-             `yes`"
+             trim it yourself, or run `SET {key} yes` to apply the limits",
+            key = Escaped(&key)
         ),
     }
 }

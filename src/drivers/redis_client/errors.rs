@@ -77,8 +77,7 @@ impl Reply {
                 .with_message("the server does not have this database number; use database 0")
         } else if self.says(&["Pending Entries List limit"]) {
             let text = "the consumer group has reached the server's limit on pending entries; lower \
-                        `max_prefetch`; on a keyed queue, waiting messages also count as pending, so reduce \
-                        the backlog";
+                        `max_prefetch`, or reduce the backlog if the queue is keyed";
             new(ErrorKind::Refused).with_message(text)
         } else {
             // Transient: `LOADING`, `BUSY`, `OOM`, `MISCONF`, `NOREPLICAS`, `CLUSTERDOWN`, and the quota of a host.

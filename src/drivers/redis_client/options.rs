@@ -81,7 +81,7 @@ impl Options {
         take_rest(url, forms);
         if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
             return Err(invalid(format!(
-                "an unknown parameter appears to ask for encryption, but TLS is not enabled; use `{}://`, or \
+                "an unknown URL parameter looks like a TLS setting, but TLS is not enabled; use `{}://`, or \
                  remove the parameter",
                 forms.encrypted
             )));

@@ -39,8 +39,8 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
         tracing::warn!(
             target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
             "this SQLite version has a bug that can lose commits when another connection checkpoints the \
-             WAL; upgrade `libsqlite3-sys` to get SQLite 3.51.3 or later, or set `PRAGMA wal_autocheckpoint \
-             = 0` on your other connections",
+             WAL; upgrade `libsqlite3-sys` to get SQLite 3.51.3 or later (for a workaround, see \
+             `docs/brokers/sqlite.md`)",
         );
     }
     // Only Linux has this list.
@@ -59,8 +59,8 @@ fn risk_of_mount(mounts: &str, path: &Path) -> Option<&'static str> {
         mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len())?;
     if path == Path::new(&place) {
         return Some(
-            "only the database file is mounted, so the latest messages, which are in its `-wal` file, will \
-             be lost with the container; mount the directory instead",
+            "the latest messages will be lost with the container, because only the database file is mounted, \
+             without its `-wal` file; mount the directory instead",
         );
     }
     REMOTE.contains(&kind).then_some(

@@ -41,8 +41,8 @@ pub(super) fn follow(transaction: &mut Transaction<'_>, queue: &str, depth: u32)
         transaction.waiters.expect(queue, now);
         tracing::warn!(
             target: LOG, queue, messages,
-            "the system clock was set back, so retries and delayed messages may be delivered late; delays \
-             of up to a minute have started again from zero; nothing is lost, and no action is needed"
+            "the system clock was set back, so retries and delayed messages may be delivered late; nothing \
+             is lost, and no action is needed"
         );
     }
     Ok(())

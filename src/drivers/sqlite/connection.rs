@@ -105,9 +105,8 @@ impl File {
             if let Err(error) = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
                 tracing::warn!(
                     target: LOG, error = %Escaped(error),
-                    "the database file was moved or deleted, and the final checkpoint failed, so a moved \
-                     file may lack the latest messages; keep the old `-wal` file together with the moved \
-                     file"
+                    "failed to checkpoint a database file that was moved or deleted, so it may lack the \
+                     latest messages; if you moved it, move its `-wal` file too"
                 );
             }
         }

@@ -85,8 +85,8 @@ impl Failure {
             Self::Locked(time) => error(
                 ErrorKind::Timeout,
                 &format!(
-                    "another connection has locked the database for {time:?}; keep your transactions short; \
-                     to publish inside your own transaction, insert into the `windlass_publish` view"
+                    "another connection has locked the database for {time:?}; end its transaction, or \
+                     publish inside that transaction by inserting into the `windlass_publish` view"
                 ),
             ),
             Self::Hanging(time) => error(
@@ -99,8 +99,8 @@ impl Failure {
             }
             Self::NoFile => error(
                 ErrorKind::NotFound,
-                "the database file does not exist; check the path, or create it with `create_queue` (without \
-                 `mode=rw` or `mode=ro` in the URL)",
+                "the database file does not exist; check the path, or create it with `create_queue` and no \
+                 `mode` parameter in the URL",
             ),
             Self::NoSchema => {
                 error(ErrorKind::NotFound, "the database has no queues; create one with `create_queue`")
@@ -118,7 +118,7 @@ impl Failure {
             ),
             Self::NoRoom => error(
                 ErrorKind::Refused,
-                "the disk is full, except for the space that is reserved for consumers; free some space, or \
+                "the disk is full (the remaining space is reserved for consumers); free some space, or \
                  consume messages",
             ),
             Self::Moved => error(
@@ -132,9 +132,9 @@ impl Failure {
     }
 }
 
-const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of the file, its \
-                         `-wal` and `-shm` files and its directory; other causes are `mode=ro` in the URL \
-                         and the open file limit";
+const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of its files \
+                         (including `-wal` and `-shm`) and its directory, or look for `mode=ro` in the URL \
+                         or a low open file limit";
 
 const DISK: &str = "a disk I/O error occurred; check the disk's health, free space and quota";
 

@@ -264,8 +264,8 @@ impl Source {
                     token.attempt.saturating_add(1),
                     None,
                 )?;
-                let text = "the handler called `sqlite::claim`, but did not commit an insert into \
-                            `windlass_ack`; commit one before the handler returns";
+                let text = "the handler called `sqlite::claim`, but did not commit the ack; insert into \
+                            `windlass_ack` in your transaction, and commit before the handler returns";
                 return Ok(Err(stale().with_message(text)));
             }
             Change::Requeue { properties } => {

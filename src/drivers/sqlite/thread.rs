@@ -87,8 +87,8 @@ impl Drop for WorkerThread {
 fn warn_of_busy_file() {
     tracing::warn!(
         target: LOG,
-        "the database is still busy, so it will be closed in the background; the latest messages may be \
-         only in the `-wal` file, so keep that file together with the database file"
+        "the database is still busy, so it will be closed in the background; do not delete its `-wal` file, \
+         which may hold the latest messages"
     );
 }
 

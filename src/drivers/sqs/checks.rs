@@ -130,18 +130,17 @@ impl Checks {
         }
         if let Policy::Moves { receives: receives @ ..ATTEMPTS, .. } = known.settings.policy {
             let text = format!(
-                "the redrive policy's `maxReceiveCount` is {receives}, but the default retry policy needs \
-                 {ATTEMPTS} attempts, so SQS may dead-letter messages before their last retry; raise \
-                 `maxReceiveCount`"
+                "SQS may dead-letter messages before their last retry, because the redrive policy's receive \
+                 limit is {receives}; raise `maxReceiveCount` to at least {ATTEMPTS} for the default retry \
+                 policy"
             );
             findings.warn("redrive policy", text);
         }
         if known.is_blind {
             findings.warn(
                 "permissions",
-                "if the queue has a redrive policy, SQS may dead-letter messages that were only prefetched \
-                 or requeued; allow `sqs:GetQueueAttributes`, so that windlass can read the policy and avoid \
-                 this",
+                "SQS may dead-letter messages too early, because windlass lacks the permission to read the \
+                 queue's redrive policy; allow `sqs:GetQueueAttributes`",
             );
         }
         Ok(())
@@ -153,9 +152,8 @@ impl Checks {
             (&known.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
-                "waiting messages may soon be lost, because SQS deletes messages after {limit} s, and one \
-                 was already {oldest} s old when it was received; raise `MessageRetentionPeriod`, or add \
-                 consumers"
+                "waiting messages may soon be lost: one was already {oldest} s old, and SQS deletes messages \
+                 after {limit} s; raise `MessageRetentionPeriod`, or add consumers"
             );
             findings.warn("retention", text);
         }
@@ -169,9 +167,9 @@ impl Checks {
             );
             findings.block("quota", text);
         } else if *ready >= NEAR_QUOTA && *in_flight > 0 && queue.name().is_fifo() {
-            let text = "SQS has stopped delivering, because it looks only at the first 120,000 messages of a \
-                        FIFO queue, and their message groups are all busy; spread the messages over more \
-                        groups";
+            let text = "SQS has stopped delivering, because the first 120,000 messages of the FIFO queue all \
+                        belong to message groups that have a message in flight; spread the messages over \
+                        more groups";
             findings.block("groups", text);
         }
     }
@@ -211,17 +209,16 @@ pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
         Policy::Moves { target, receives } => (
             ErrorKind::Unsupported,
             format!(
-                "the redrive policy moves a message to \"{target}\" after {receives} receives, so browsing \
-                 could dead-letter messages; use `stats` instead, or remove the policy"
+                "SQS counts browsing as receiving, so the redrive policy could move messages to \"{target}\" \
+                 (after {receives} receives); use `stats` instead, or remove the policy"
             ),
         ),
         Policy::Unknown => (
             ErrorKind::Refused,
-            "a redrive policy could dead-letter the messages; allow `sqs:GetQueueAttributes`, so that \
-             windlass can check for one"
+            "SQS counts browsing as receiving, so a redrive policy could dead-letter the messages; allow \
+             `sqs:GetQueueAttributes` to let windlass check for such a policy"
                 .to_owned(),
         ),
     };
-    let text = format!("SQS counts browsing as receiving, and {text}");
     Err(Error::new(kind, queue.operation).with_message(text).with_context("queue", &queue.text))
 }

@@ -252,8 +252,8 @@ impl Session {
             let login = endpoint.login().await?;
             let incomplete = || {
                 invalid(
-                    "set both the user (the access key id) and the password (the secret access \
-                     key), or neither",
+                    "the AWS credentials are incomplete; set both the user (the access key id) and the \
+                     password (the secret access key), or neither",
                 )
             };
             let (key, secret) = login.user.zip(login.password).ok_or_else(incomplete)?;

@@ -15,11 +15,10 @@ use crate::source::{Body, DeadLetter};
 pub(super) type Form = (Message, Attributes);
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
-    const NEW_ID: &str = "each copy gets a new deduplication id, because SQS would otherwise drop it \
-                          as a duplicate";
-    const HIDDEN: &str = "some dead letters may be hidden: of those that windlass did not dead-letter \
-                          itself, SQS shows only the first 10 of each message group; redrive or purge the \
-                          visible ones to reach the rest";
+    const NEW_ID: &str = "redriven, moved or imported messages get a new deduplication id, so that SQS does \
+                          not drop them as duplicates; no action is needed";
+    const HIDDEN: &str = "some dead letters may be hidden, because SQS may show only the first 10 of each \
+                          message group; redrive or purge the visible ones to reach the rest";
     match command {
         _ if !Name::new(queue).is_fifo() => Vec::new(),
         Copying::Export => vec![HIDDEN],

@@ -213,9 +213,8 @@ impl Deliveries {
             }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
             Action::Retry { message, .. } if self.must_hold(message) => {
-                let text = "the dead-letter queue refused the message, which stays in flight, because \
-                            requeuing it would lose the cause of its failure; check that the dead-letter \
-                            queue exists and allows `sqs:SendMessage`";
+                let text = "the dead-letter queue refused the message, so it stays in flight; check that the \
+                            dead-letter queue exists and allows `sqs:SendMessage`";
                 return Err(Error::new(ErrorKind::Refused, "settle")
                     .with_message(text)
                     .with_transient(false));
@@ -252,9 +251,8 @@ impl Deliveries {
         let (id, error) = (copy.id(), Chain(&error));
         tracing::warn!(
             target: "windlass::sqs", queue, id, error = %Escaped(&error),
-            "a redrive policy may dead-letter a message early, because windlass failed to republish the \
-             message to reset its receive count; nothing is lost; check that the consumer has \
-             `sqs:SendMessage` on its own queue"
+            "a redrive policy may dead-letter a message early, because windlass failed to republish it to \
+             reset its receive count; check that the consumer has `sqs:SendMessage` on its own queue"
         );
         Some(delay)
     }
@@ -318,15 +316,13 @@ impl Deliveries {
 /// Returns why a retry or a requeue has returned its message. SQS does not record that when it moves the message.
 fn reason_for_return(action: &Action) -> String {
     let Action::Retry { message, .. } = action else {
-        return "requeued on the last receive that the redrive \
-                                                              policy allows"
-            .to_owned();
+        return "requeued after reaching the redrive policy's `maxReceiveCount`".to_owned();
     };
     match DeadLetter::pending(message) {
         Some(letter) => DeadLetter::attempts_and_cause(&letter).1.to_string(),
         None => message
             .last_error()
-            .unwrap_or("retried on the last receive that the redrive policy allows")
+            .unwrap_or("retried after reaching the redrive policy's `maxReceiveCount`")
             .to_owned(),
     }
 }

@@ -61,8 +61,8 @@ pub(super) fn warning(body: &[u8]) -> Option<&'static str> {
     let text = str::from_utf8(body).ok()?;
     if open(text, &Body::EventBridge).is_some() {
         return Some(
-            "the handler is receiving whole Amazon EventBridge events; to receive only their `detail`, set \
-             the source's body option to `Body::EventBridge`",
+            "the handler is receiving whole Amazon EventBridge events; to receive only their `detail`, use \
+             the `Body::EventBridge` option",
         );
     }
     open_notification(text).map(|_| {

@@ -51,8 +51,8 @@ pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message
         if SystemClock.now() >= end || bytes >= MAX_BYTES {
             tracing::warn!(
                 target: "windlass::sqs", queue = deliveries.queue.text, sorted = all.len(),
-                "dead letters may not be listed or redriven oldest first, because the FIFO queue has too \
-                 many to sort by age; none are lost, and no action is needed"
+                "the FIFO queue has too many dead letters to sort by age, so they may be listed or redriven \
+                 out of order; none are lost, and no action is needed"
             );
             break;
         }

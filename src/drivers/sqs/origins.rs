@@ -73,8 +73,8 @@ async fn only_source(queue: &Queue) -> Option<String> {
             let (queue, error) = (&queue.text, Chain(error));
             tracing::warn!(
                 target: "windlass::sqs", queue, error = %Escaped(&error),
-                "a redrive will skip dead letters that do not record their original queue, because windlass \
-                 failed to look that queue up; check that the user has `sqs:ListDeadLetterSourceQueues`"
+                "a redrive will skip some dead letters, because windlass failed to look up which queue they \
+                 came from; check that the user has `sqs:ListDeadLetterSourceQueues`"
             );
             None
         }

@@ -65,8 +65,8 @@ impl Lane {
     }
 
     async fn send(&self, queue: &str, draft: Draft) -> Result<()> {
-        let fix = "send a smaller message; the size includes the id and the headers, and Base64 adds a third \
-                   to a binary body";
+        let fix = "send a smaller message (the size includes the id, the headers and the Base64 encoding of \
+                   a binary body)";
         // SQS itself reports such a message as invalid, and programs rely on that kind.
         check_size("publish", draft.bytes(), MAX_BYTES, fix).map_err(|refused| {
             let invalid = Error::new(ErrorKind::Invalid, "publish").with_context("queue", queue);
@@ -154,9 +154,8 @@ impl Publisher {
                  limit; the cause appears only in this log line"
             }
             Some(_) if copy::is_full(letter) => {
-                "a dead letter is at the SQS limit of 10 message attributes, so one attribute was moved \
-                 into `windlass-properties` to make room for the cause; a redrive will restore the \
-                 attribute"
+                "one attribute of a dead letter was moved into `windlass-properties`, because SQS allows \
+                 only 10 message attributes; a redrive will restore it, so no action is needed"
             }
             Some(_) => return Ok(()),
         };

@@ -84,8 +84,8 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading dead letters only from `{default}`, but the queue's redrive policy has a second dead-letter \
-         queue; to read that one, set the `dead_letter_queue` option to `{target}`",
+        "reading dead letters only from `{default}`, although the redrive policy uses `{target}`; to read \
+         that queue instead, set the `dead_letter_queue` option to `{target}`",
         default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)
@@ -107,8 +107,8 @@ async fn has_messages(queue: &Queue, other: &str) -> Result<bool> {
 pub(super) fn refuse_native_name(operation: &'static str, queue: &str) -> Result<()> {
     let Some(origin) = Name::new(queue).native_origin() else { return Ok(()) };
     let text = format!(
-        "`{queue}` is the SQS name of a dead-letter queue, which windlass calls `{}`; use the name of its \
-         main queue instead",
+        "`{queue}` is the SQS name of the dead-letter queue `{}`; specify its main queue, `{origin}`, \
+         instead",
         dead_letter_queue(&origin)
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))

@@ -36,8 +36,8 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
         Err(error) => {
             tracing::warn!(
                 target: "windlass::postgres", error = %Escaped(&error),
-                "ignoring the PostgreSQL password file, so a login that needs a password from it will fail; \
-                 fix the error, or set the password in `PGPASSWORD`"
+                "ignoring the PostgreSQL password file, so the login may fail; fix the file, or set the \
+                 password in `PGPASSWORD`"
             );
             None
         }

@@ -36,10 +36,12 @@ pub(super) fn read(parameters: &Parameters) -> Result<Vec<Host>> {
     let [names, ips, ports] = ["host", "hostaddr", "port"].map(|name| parameters.list(name));
     let count = names.len().max(ips.len()).max(1);
     if !names.is_empty() && !ips.is_empty() && names.len() != ips.len() {
-        return Err(parameters.refuse("hostaddr", "must have one address for each host"));
+        return Err(parameters.refuse("hostaddr", "`hostaddr` must have one address for each host"));
     }
     if ports.len() > 1 && ports.len() != count {
-        return Err(parameters.refuse("port", "must have either a single port or one port for each host"));
+        return Err(
+            parameters.refuse("port", "`port` must have either a single port or one port for each host")
+        );
     }
     let items =
         |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));
@@ -57,10 +59,10 @@ pub(super) fn is_random(parameters: &Parameters) -> Result<bool> {
 fn host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
     let port = match port {
         "" => PORT,
-        _ => port.parse().map_err(|_| parameters.refuse("port", "must be a number up to 65535"))?,
+        _ => port.parse().map_err(|_| parameters.refuse("port", "`port` must be a number up to 65535"))?,
     };
     if !ip.is_empty() && ip.parse::<IpAddr>().is_err() {
-        return Err(parameters.refuse("hostaddr", "must be an IP address"));
+        return Err(parameters.refuse("hostaddr", "`hostaddr` must be an IP address"));
     }
     let Address { name, port } = match (name, ip) {
         ("", "") => Address { name: local(port).to_owned(), port },

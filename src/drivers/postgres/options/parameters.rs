@@ -82,7 +82,7 @@ impl Parameters {
         for (name, variable) in found {
             let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
             if let Some(reason) = all.reason_to_ignore(name, &value) {
-                let fix = format!("to stop this warning, unset the variable, or add `{name}` to the URL");
+                let fix = format!("unset the variable, or add `{name}` to the URL");
                 tracing::warn!(
                     target: "windlass::postgres",
                     "ignoring the environment variable `{variable}`, because {reason}; {fix}",
@@ -221,7 +221,7 @@ impl Parameters {
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
         let number = self.get(name).map(|value| value.trim().parse()).transpose();
-        number.map_err(|_| self.refuse(name, "must be a whole number"))
+        number.map_err(|_| self.refuse(name, &format!("`{name}` must be a whole number")))
     }
 
     /// Returns the meaning of a value that must be one of `choices`.
@@ -230,7 +230,7 @@ impl Parameters {
         let found = choices.iter().find(|(word, _)| foreign::is_same(word, value));
         found.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| {
             let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-            self.refuse(name, &format!("must be one of {}", words.join(", ")))
+            self.refuse(name, &format!("`{name}` must be one of {}", words.join(", ")))
         })
     }
 

@@ -61,8 +61,8 @@ impl Security {
         match ["sslcrl", "sslcrldir"].into_iter().find(|name| parameters.get(name).is_some()) {
             Some(name) if security.checks_certificate() => Err(parameters.refuse(
                 name,
-                "certificate revocation lists are not supported; remove this setting, and set `sslrootcert` \
-                 to the server's own certificate",
+                "certificate revocation lists are not supported; remove `sslcrl` and `sslcrldir`, and set \
+                 `sslrootcert` to the server's own certificate",
             )),
             _ => Ok(security),
         }
@@ -102,7 +102,7 @@ fn mode(parameters: &Parameters) -> Result<Mode> {
     Ok(match parameters.choice("sslmode", &MODES)? {
         None | Some(Mode::Require | Mode::VerifyFull) if trusts_system => Mode::VerifyFull,
         Some(mode) if trusts_system && mode != Mode::Disable => {
-            return Err(parameters.refuse("sslmode", "must be `verify-full` with `sslrootcert=system`"));
+            return Err(parameters.refuse("sslmode", "`sslrootcert=system` requires `sslmode=verify-full`"));
         }
         None | Some(Mode::Allow | Mode::Prefer) if is_strict == Some(true) => Mode::Require,
         Some(Mode::Require) if is_strict == Some(false) => Mode::NoVerify,

@@ -72,7 +72,7 @@ fn a_protection_that_cannot_be_kept_is_refused_with_the_fix() {
         ("require_auth=!scram-sha-256&channel_binding=require", "", "require_auth"),
         ("host=/a&requirepeer=postgres", "", "directory"),
         ("sslcertmode=require", "", "pg_hba.conf"),
-        ("sslrootcert=system&sslmode=prefer", "", "`verify-full`"),
+        ("sslrootcert=system&sslmode=prefer", "", "requires `sslmode=verify-full`"),
         ("sslcert=a", "", "`sslrootcert`"),
         ("sslidentity=a", "", "`sslkey`"),
         ("sslfactory=own", "", "unknown"),
