@@ -221,8 +221,7 @@ impl Admin {
         for conflict in &survey.conflicts {
             tracing::warn!(
                 conflict,
-                "part of the `Deployment` was not applied, because it conflicts with the current settings \
-                 on the broker"
+                "part of the `Deployment` conflicts with existing broker settings, and was not applied"
             );
         }
         Ok(survey.plan())

@@ -55,8 +55,11 @@ impl Api {
         let identity = admin.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &*key.0));
         let tls = http::tls_config(admin.ca.as_deref(), identity)
             .map_err(|error| invalid("the TLS settings are invalid").with_source(error))?;
-        let client = http::client(tls, HeaderMap::new())
-            .map_err(|error| Error::new(ErrorKind::Other, operation).with_source(error))?;
+        let client = http::client(tls, HeaderMap::new()).map_err(|error| {
+            Error::new(ErrorKind::Other, operation)
+                .with_message("cannot create the HTTP client")
+                .with_source(error)
+        })?;
         let (user, password) = (&admin.user.0, &admin.password.0);
         let header = BASE64.encode(format!("{user}:{password}"));
         let service = [&deployment.password, &deployment.user].into_iter().flatten();

@@ -110,8 +110,7 @@ impl<'a> Survey<'a> {
         if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
             let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
             self.conflicts.push(format!(
-                "{name} already exists with {difference}, and was left unchanged; if you want to update it, \
-                 `Admin::apply` will {steps}"
+                "{name} already exists with {difference}, and was left unchanged; `Admin::apply` can {steps}"
             ));
         }
         Ok(())
@@ -301,8 +300,8 @@ impl<'a> Survey<'a> {
         {
             for difference in overrides(definition, |key| &policy["definition"][key]) {
                 let text = format!(
-                    "operator policy {other:?} restricts queue {name:?} ({difference}); \
-                     change the operator policy or the deployment"
+                    "operator policy {other:?} overrides the `Deployment` for queue {name:?} (current -> \
+                     wanted: {difference}); change one to match the other"
                 );
                 self.conflicts.push(text);
             }

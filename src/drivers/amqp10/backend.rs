@@ -177,8 +177,8 @@ impl BuiltinBackend for Amqp10Backend {
         if let Some(DeadLetterTarget::Queue(name)) = found.dead_letter_target() {
             return Ok(name.to_owned());
         }
-        let text = "cannot find the dead-letter queue, because bindings are not visible over AMQP; set \
-            `dead_letter_queue` to the queue that is bound to the dead-letter exchange";
+        let text = "windlass cannot see which queue is bound to the dead-letter exchange; set \
+            `dead_letter_queue` to that queue";
         Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
     }
 

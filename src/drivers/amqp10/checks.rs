@@ -70,9 +70,8 @@ impl Checks {
         {
             tracing::warn!(
                 target: LOG, queue, id = retry.id(),
-                "the broker may drop a message before its retry is due, because a retried message keeps its \
-                 `expiration`; give the queue a dead-letter exchange to keep expired messages, or connect \
-                 with `amqp://`, where retries do not expire"
+                "the broker may drop a message whose `expiration` passes before its retry is due; to keep \
+                 such messages, give the queue a dead-letter exchange"
             );
         }
     }
@@ -155,9 +154,8 @@ async fn inspect_dead_letters(
              where you cannot list them; create it with `create_queue`"
         )),
         Access::Missing => Some(format!(
-            "dead-letter queue \"{name}\" does not exist yet, and windlass will need the configure \
-             permission to create it; create it now with `create_queue`, or choose another queue with \
-             `dead_letter_queue` or `native_dead_letters`"
+            "dead-letter queue \"{name}\" does not exist yet, so dead-lettering will fail if the user lacks \
+             the configure permission; create the queue with `create_queue`"
         )),
         Access::Forbidden(_) if !is_moved => Some(format!(
             "dead letters will stay in their original queue, because the user lacks the permission to \
@@ -165,8 +163,7 @@ async fn inspect_dead_letters(
         )),
         _ if options.native_dead_letters => Some(format!(
             "`native_dead_letters` has no effect, because the queue has no usable `x-dead-letter-exchange` \
-             argument; dead letters are copied to queue \"{name}\" instead, so you can remove \
-             `native_dead_letters`"
+             argument; dead letters still go to queue \"{name}\", so no action is needed"
         )),
         _ => None,
     })
@@ -178,9 +175,8 @@ async fn inspect_native(
     options: &SourceOptions,
 ) -> Result<Option<String>> {
     let Some(target) = queue.dead_letter_target() else {
-        let text = "`native_dead_letters` could lose dead letters, because the queue has no usable \
-            `x-dead-letter-exchange` argument; remove that option, or set `dead_letter_queue` to the queue \
-            that receives the dead letters";
+        let text = "`native_dead_letters` is set, but the queue has no usable `x-dead-letter-exchange` \
+            argument; remove that option, or name the dead-letter queue with `dead_letter_queue`";
         return Err(Error::new(ErrorKind::Invalid, node.operation)
             .with_message(text)
             .with_context("queue", &queue.name));

@@ -136,8 +136,8 @@ impl Settling<'_> {
                 connect with `amqp://`"
                 .to_owned(),
             None => format!(
-                "cannot check whether the queue supports delayed retries while the broker has an alarm \
-                 ({ALARM}); free up memory or disk space on the broker"
+                "cannot schedule a delayed retry while the broker has an alarm ({ALARM}); free up memory or \
+                 disk space on the broker"
             ),
         };
         Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))

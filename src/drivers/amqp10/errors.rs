@@ -24,8 +24,8 @@ pub(super) fn not_opened(error: OpenError) -> Error {
             "the broker does not offer this authentication mechanism; check the `auth_mechanism` parameter",
         ),
         OpenError::Io(error) if exceeds_frame(&error) => fail(ErrorKind::Invalid).with_message(
-            "the user name and password exceed the 512 bytes that AMQP 1.0 allows for a login; use `amqp://` \
-             with the `rabbitmq` feature, which also renews OAuth 2 tokens",
+            "the user name and password exceed the 512 bytes that AMQP 1.0 allows for a login; for a longer \
+             password or OAuth 2 token, use `amqp://` with the `rabbitmq` feature",
         ),
         // With TLS 1.3, a refused client certificate shows at the first read.
         OpenError::Io(error) => tls::explain(&error).unwrap_or_else(|| lost(error)),
@@ -71,8 +71,8 @@ pub(super) fn forbidden(text: &str) -> Error {
 /// Returns the error that ends a connection to a node which cannot reach a queue.
 pub(super) fn cut_off(queue: &str) -> Error {
     let text = format!(
-        "the current node may be cut off from its cluster, because queue \"{queue}\" responds only on \
-         another connection; reconnecting"
+        "queue \"{queue}\" is not responding on the current node, which may be cut off from its cluster; \
+         reconnecting"
     );
     Error::new(ErrorKind::Disconnected, "receive").with_message(text)
 }

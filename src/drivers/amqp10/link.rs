@@ -257,8 +257,8 @@ impl Link {
                 let stays = |delivery: &u32| delivery.wrapping_sub(first) > span;
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages = u64::from(span) + 1,
-                    "messages were not settled within the broker's `consumer_timeout`, so it will redeliver \
-                     them; raise that setting if handlers need more time"
+                    "the broker will redeliver messages that were not settled in time; if handlers need \
+                     longer, raise the broker's `consumer_timeout`"
                 );
                 self.fetched.retain(stays);
                 self.arrived.retain(|token| stays(&token.delivery));

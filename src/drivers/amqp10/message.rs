@@ -25,11 +25,10 @@ const KIND: &str = "x-basic-type";
 const LONGEST_TEXT: usize = 4_096;
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
-    const NESTED: &str = "list and table headers from AMQP 0-9-1 producers will be lost, because RabbitMQ \
-        does not convert them to AMQP 1.0 (except `x-` headers); to keep them, run this command with \
-        `amqp://`";
-    const MOVED: &str = "messages that RabbitMQ itself dead-lettered have lost their `expiration`, so it \
-        will not apply when they are published again";
+    const NESTED: &str = "list and table headers from AMQP 0-9-1 producers are lost over AMQP 1.0 (except \
+        `x-` headers); to keep them, redrive, move or export with an `amqp://` URL";
+    const MOVED: &str = "redriven or exported messages have no `expiration` if RabbitMQ itself dead-lettered \
+        them; no action is needed";
     let own: &[_] = match command {
         Copying::Redrive | Copying::Export => &[NESTED, MOVED],
         Copying::Move => &[NESTED],

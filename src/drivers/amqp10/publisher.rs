@@ -169,8 +169,7 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
         _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
         ErrorKind::NotFound => missing_exchange("publish", exchange),
         _ => fail(ErrorKind::Other).with_message(format!(
-            "{text}; other bound queues may have stored the message, so publishing it \
-                again can duplicate it"
+            "{text}; some bound queues may have stored the message, so publishing it again can duplicate it"
         )),
     })
 }

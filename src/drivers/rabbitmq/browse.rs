@@ -96,14 +96,14 @@ pub(super) async fn scan(
         match reader.wait_for_requeues(total, limit, are_back).await {
             Some(found) if are_delayed(&found) => tracing::warn!(
                 target: LOG, queue,
-                "the browsed messages were requeued, but are not ready for delivery yet; the likely cause \
-                 is a `delayed-retry-type` policy, so wait until its delay has passed"
+                "the browsed messages are back in the queue but delayed, probably by a `delayed-retry-type` \
+                 policy; no action is needed, because they become ready after that delay"
             ),
             Some(_) => {}
             None => tracing::warn!(
                 target: LOG, queue,
                 "the broker may still be requeuing the browsed messages, so a redrive or purge could miss \
-                 them; check the queue's message count afterwards"
+                 them; check for remaining messages after you redrive or purge"
             ),
         }
     }
@@ -184,9 +184,8 @@ impl Reader<'_> {
                 let (queue, error) = (self.queue, Chain(&error));
                 return tracing::warn!(
                     target: LOG, queue, error = %Escaped(&error),
-                    "browsing again could make the broker drop messages at the delivery limit, because \
-                     windlass failed to reset the delivery count of the browsed messages; they are still in \
-                     the queue; fix the error before you browse again"
+                    "failed to reset the delivery count of the browsed messages; fix the error before you \
+                     browse again, or the broker may drop them at the delivery limit"
                 );
             }
         }
@@ -207,9 +206,8 @@ async fn check_copying(client: &Client) -> Result<()> {
     match client.publish("", &Message::new("")).await {
         Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
         Err(error) if lacks_permission(&error) => {
-            let text = "before RabbitMQ 4.3, browsing counts toward the delivery limit, so the broker could \
-                drop messages; grant the user the write permission on `amq.default`, so that windlass can \
-                reset the count by republishing the messages";
+            let text = "on this broker version, browsing must republish messages to keep them below the \
+                delivery limit; grant the user the write permission on `amq.default`";
             Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
         }
         published => published,

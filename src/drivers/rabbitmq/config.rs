@@ -209,7 +209,8 @@ impl Config {
                 let mut shared = Settings { tls: self.tls.take(), ..Settings::default() };
                 if !name.starts_with("TLS") || !shared.set(&name.to_lowercase(), value)? {
                     return Err(invalid(
-                        "unknown environment variable; see `Config::from_env` for the supported names",
+                        "unknown environment variable; for the valid names, see the API docs of \
+                         `rabbitmq::Config::from_env`",
                     ));
                 }
                 self.tls = shared.tls;

@@ -47,9 +47,8 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "dead-letter exchange {exchange:?} may drop retried or redriven messages, because it has no \
-             known binding for their routing key {queue:?}; `declare` a binding for that key on the \
-             exchange"
+            "the broker may drop retried or redriven messages when it dead-letters them, because exchange \
+             {exchange:?} has no known binding for routing key {queue:?}; `declare` that binding"
         )
     }
 }

@@ -26,8 +26,7 @@ impl LastDeliveries {
     /// Warns about the unsettled ones, after their channel has closed.
     pub(super) fn log_unsettled(&self, queue: &str, acks: &Acks) {
         let cause = Cause::new("delivery_limit").with_detail(
-            "the source closed before the message was \
-            settled, and the queue's delivery limit allows no further delivery",
+            "the message reached the queue's delivery limit when the source closed without settling it",
         );
         for (_, (id, attempt)) in self.0.iter().filter(|(tag, _)| acks.unsettled.contains_key(tag)) {
             log::dead_lettered(queue, id, *attempt, &cause);

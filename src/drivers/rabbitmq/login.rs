@@ -85,8 +85,8 @@ fn explain_handshake(config: &Config, peer: &Peer, error: &lapin::Error) -> Erro
             "the server did not respond with AMQP 0-9-1; if this is a TLS port, use `amqps://`".into()
         }
         lapin::ErrorKind::IOError(_) if has_greeted && config.password.len() > LONG_PASSWORD => format!(
-            "the broker closed the connection, probably because the password is {} bytes long and exceeds \
-             `initial_frame_max`; raise that broker setting, or use a token with fewer claims",
+            "the broker closed the connection, probably because the password or token ({} bytes) exceeds its \
+             `initial_frame_max`; raise that setting, or use a shorter token",
             config.password.len()
         ),
         _ => return classify("connect", error),
@@ -103,8 +103,8 @@ fn refuse_mechanism(config: &Config, offered: &str) -> Option<Error> {
         false => ("PLAIN", ", or log in with a certificate and `auth_mechanism=external`"),
     };
     let text = format!(
-        "the broker does not offer the {mechanism} authentication mechanism, only {offered:?}; add it to the \
-         broker's `auth_mechanisms`{fix}"
+        "the broker offers only {offered:?} for authentication; add {mechanism} to its \
+         `auth_mechanisms`{fix}"
     );
     let is_offered = offered.split_whitespace().any(|other| other == mechanism);
     (!is_offered).then(|| Error::new(ErrorKind::Unauthorized, "connect").with_message(text))

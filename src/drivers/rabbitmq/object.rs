@@ -100,8 +100,8 @@ impl Object {
             ),
             ErrorKind::AlreadyClaimed => (
                 ErrorKind::AlreadyClaimed,
-                "conflicts with a queue that is already in use; exclusive queues cannot be shared, so use \
-                 `QueueSpec::temporary` for a unique name",
+                "is already in use, and exclusive queues cannot be shared; for a unique name, use \
+                 `QueueSpec::temporary`",
             ),
             _ if is_conflict(&error) => (
                 ErrorKind::Refused,

@@ -297,6 +297,8 @@ fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
         _ if is_forbidden(error) && !is_for_another_key => known,
         ErrorKind::Disconnected => known,
         // Another message has ended the channel.
-        _ => Error::new(ErrorKind::Disconnected, "publish").with_source(known),
+        _ => Error::new(ErrorKind::Disconnected, "publish")
+            .with_message("the broker closed the channel, probably because of another message")
+            .with_source(known),
     }
 }

@@ -79,7 +79,7 @@ impl Renewer {
                     has_warned = true;
                     tracing::warn!(
                         target: LOG, purpose, error = %Escaped(Chain(&error)),
-                        "failed to renew the OAuth 2 token, which the connection needs before the current \
+                        "failed to renew the OAuth 2 token, so the connection may fail when the current \
                          token expires; retrying"
                     );
                 }

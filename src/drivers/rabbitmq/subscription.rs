@@ -311,8 +311,8 @@ impl Subscription {
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
                         self.is_cancelled = true;
-                        let text = "the broker cancelled the consumer, because a message was not settled \
-                            within `consumer_timeout`, or because the queue was deleted or is unavailable";
+                        let text = "the broker cancelled the consumer; either a message was not settled \
+                            within `consumer_timeout`, or the queue is deleted or unavailable";
                         break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
                     }
                 }
@@ -380,8 +380,8 @@ impl Subscription {
             tracing::warn!(
                 target: LOG, queue = self.queue,
                 "a few crashes could make the broker drop healthy messages, because the queue has a delivery \
-                 limit that the source cannot read; keep the limit above 5, and declare the queue with its \
-                 exact arguments in your topology (see `docs/brokers/rabbitmq.md`)"
+                 limit that the source cannot read; make sure that the limit is above 5 (see \
+                 `docs/brokers/rabbitmq.md`)"
             )
         });
     }
@@ -515,8 +515,8 @@ impl Drop for Subscription {
             let error = Chain(&error);
             tracing::warn!(
                 target: LOG, queue = self.queue, messages, error = %Escaped(error),
-                "the broker will redeliver the unsettled messages, because the channel was closed or the \
-                 consumer was cancelled; some messages may be handled twice"
+                "the subscription was lost, so the broker will redeliver the unsettled messages, and some \
+                 may be handled twice; windlass resubscribes automatically"
             );
         }
         self.resume_acks();

@@ -122,17 +122,15 @@ impl Declaration {
         if self.dead_letter_target(address.queue).is_none() {
             for argument in self.limiting_arguments() {
                 let text = format!(
-                    "the queue has `{argument}`, so the broker can drop its messages, including retried and \
-                     requeued ones; to keep them, give the queue a dead-letter exchange (ignore this \
-                     warning if a policy sets one)"
+                    "the queue has `{argument}`, so the broker can drop its messages; to keep them, give the \
+                     queue a dead-letter exchange, unless a policy already sets one"
                 );
                 findings.warn(argument, text);
             }
         }
         if self.delays_requeues() {
-            let text = "the queue's `x-delayed-retry-type` delays every requeued message, so the source \
-                prefetches only one message per worker, which can lower throughput; recreate the queue with \
-                that argument set to `failed`";
+            let text = "throughput may be low, because the queue's `x-delayed-retry-type` forces a prefetch \
+                of one message per worker; recreate the queue with that argument set to `failed`";
             findings.warn("x-delayed-retry-type", text);
         }
     }
@@ -149,9 +147,8 @@ pub(crate) fn stream_refused(operation: &'static str, queue: &str) -> Error {
 /// Returns the error for a queue that [delays requeues](Declaration::delays_requeues).
 pub(crate) fn browsing_refused(queue: &str) -> Error {
     let text = format!(
-        "queue \"{queue}\" cannot be browsed, because its `x-delayed-retry-type` would delay every browsed \
-         message; use `stats` to count the messages, or recreate the queue with that argument set to \
-         `failed`"
+        "the `x-delayed-retry-type` of queue \"{queue}\" would delay every browsed message; to allow \
+         browsing, recreate the queue with that argument set to `failed`"
     );
     Error::new(ErrorKind::Unsupported, "browse").with_message(text)
 }

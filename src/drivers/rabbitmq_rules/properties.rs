@@ -56,10 +56,12 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
 
 /// Returns the caveats of both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const ROUTE: &str = "messages are republished as persistent, to this queue only, and without `CC`; their \
-        original exchange, routing key, `user_id` and `cluster_id` are kept in `windlass-*` headers";
-    const EXPIRATION: &str = "the `expiration` of republished messages no longer applies, and is saved in \
-        the `windlass-expiration` header; they can still expire under a `message-ttl` policy";
+    const ROUTE: &str = "redriven, moved or imported messages become persistent and lose `CC`; their \
+        original exchange, routing key, `user_id` and `cluster_id` are kept in `windlass-*` headers; \
+        usually, no action is needed";
+    const EXPIRATION: &str = "redriven or imported messages can expire only through the queue's \
+        `message-ttl`, because their own `expiration` moves to the `windlass-expiration` header; no action \
+        is needed";
     match command {
         Copying::Move => vec![ROUTE],
         Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],

@@ -255,7 +255,7 @@ async fn a_retry_that_can_expire_gets_one_warning() {
     for _ in 0..2 {
         source.nack(receive(&source).await.receipt, Nack::retry("test")).await.unwrap();
     }
-    one_warning(&logs, "a retried message keeps its `expiration`");
+    one_warning(&logs, "`expiration` passes before its retry is due");
 }
 
 #[tokio::test]

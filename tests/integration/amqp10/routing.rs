@@ -71,7 +71,7 @@ async fn existing_exchanges_keep_their_type_and_their_rules() {
     broker.bind("fanned", "fan", "one").await.unwrap();
     broker.publish_to("fan", "another", "{}").await.unwrap();
     assert!(assert_fails(broker.publish("fanned", "").await, ErrorKind::Refused, "length").is_transient());
-    assert_fails(broker.publish_to("fan", "", "").await, ErrorKind::Unconfirmed, "other bound queues");
+    assert_fails(broker.publish_to("fan", "", "").await, ErrorKind::Unconfirmed, "some bound queues");
 
     let (channel, internal) =
         (foreign.raw.channel().await, ExchangeDeclareOptions { internal: true, ..Default::default() });

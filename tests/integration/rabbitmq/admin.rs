@@ -267,7 +267,7 @@ async fn differences_that_cannot_be_changed_are_conflicts() {
         let conflicts = bench.plan(&deployment).await.conflicts;
         let expected = [
             r#"policy "other" takes precedence over "windlass.bills", which therefore has no effect; give "other" a priority below 100"#,
-            r#"operator policy "limit" restricts queue "bills" (max-length 9 -> 500); change the operator policy or the deployment"#,
+            r#"operator policy "limit" overrides the `Deployment` for queue "bills" (current -> wanted: max-length 9 -> 500); change one to match the other"#,
         ];
         expected.iter().all(|text| conflicts.iter().any(|conflict| conflict == text))
     })

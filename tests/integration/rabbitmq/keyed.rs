@@ -129,7 +129,7 @@ async fn a_blocked_key_lets_the_others_pass_and_keeps_its_order_through_deploys(
     ledger.finish(4_000).await;
     assert_eq!((broker.stats("deployed.dlq").await.unwrap().ready, ledger.repeats.load(Relaxed)), (0, 0));
     for text in
-        ["next active consumer", "another process", "`ordered_by_key`", "delivery limit", "not a valid keyed"]
+        ["next active consumer", "another process", "`ordered_by_key`", "delivery limit", "per-key ordering"]
     {
         assert_eq!(logs.count(text), 0, "{}", logs.text());
     }
@@ -254,7 +254,8 @@ async fn a_source_warns_if_the_queue_or_its_consumer_keeps_no_order() {
     let node = Node::shared().await;
     let owner = keyed(&node.uri(), "unordered").await;
     owner.create_queue("plain").await.unwrap();
-    for (queue, text) in [("unordered", "`ordered_by_key`"), ("plain", "not a valid keyed queue")] {
+    for (queue, text) in [("unordered", "`ordered_by_key`"), ("plain", "per-key ordering is not guaranteed")]
+    {
         let logs = Logs::default();
         let _guard = log_to(logs.clone());
         publish(&owner, queue, 1).await;

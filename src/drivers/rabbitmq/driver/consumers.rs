@@ -237,9 +237,8 @@ impl RabbitDriver {
             if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
-                    "the next active consumer may receive messages out of order, because this consumer had \
-                     to requeue its prefetched messages at shutdown; lower `max_prefetch`, so that \
-                     prefetched messages are handled before the next restart"
+                    "the next active consumer may receive messages out of order, because prefetched messages \
+                     were requeued at shutdown; to prevent this, lower `max_prefetch`"
                 );
             }
             self.requeue_pushed(0).await?;

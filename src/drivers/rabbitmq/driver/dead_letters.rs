@@ -84,9 +84,8 @@ impl DeadLetterPlan {
 }
 
 pub(in crate::drivers::rabbitmq) fn unknown_destination(operation: &'static str) -> Error {
-    let text = "`native_dead_letters` could lose dead letters, because no dead-letter exchange is visible \
-        on the queue; remove that option, or set `dead_letter_queue` to the queue that receives the dead \
-        letters";
+    let text = "`native_dead_letters` is set, but windlass sees no dead-letter exchange on the queue; remove \
+        that option, or name the dead-letter queue with `dead_letter_queue`";
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
 
@@ -103,9 +102,9 @@ impl RabbitDriver {
                 native.loop_warning.call_once(|| {
                     tracing::warn!(
                         target: LOG, queue = self.queue, id = message.id(),
-                        "a dead letter was routed back to its original queue, and could loop forever; \
-                         remove `native_dead_letters`, and delay retries with `retry_policy` instead of the \
-                         dead-letter exchange"
+                        "a dead letter could loop forever, because the dead-letter exchange routed it back \
+                         to its original queue; remove `native_dead_letters`, and use `retry_policy` for \
+                         delayed retries"
                     );
                 });
             }

@@ -76,9 +76,8 @@ impl RabbitDriver {
         if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
-                "restarting this consumer can reorder messages, because this process has not declared the \
-                 queue as keyed; call `create_keyed_queue` on this `Broker` before you open the source, \
-                 even though the queue already exists"
+                "restarting this consumer can reorder messages; call `create_keyed_queue` on this `Broker` \
+                 before you open the source, so that windlass treats the existing queue as keyed"
             ));
         }
     }
@@ -91,9 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "repeated shutdowns can make the broker drop prefetched messages, because each shutdown \
-                 counts toward the queue's delivery limit; raise that limit, or ignore this warning if the \
-                 queue was created by `create_keyed_queue` or `windlass create`"
+                "repeated shutdowns can make the broker drop prefetched messages at the queue's delivery \
+                 limit; raise that limit, unless the queue was created by `create_keyed_queue` or `windlass \
+                 create`"
             );
         }
     }
@@ -117,7 +116,7 @@ impl RabbitDriver {
 
 fn not_keyed(obstacle: &str) -> String {
     format!(
-        "the queue is not a valid keyed queue: it {obstacle}; to keep each key in order, replace it with a \
-         queue created by `create_keyed_queue`"
+        "per-key ordering is not guaranteed, because the queue {obstacle}; replace it with a queue created \
+         by `create_keyed_queue`"
     )
 }

@@ -48,9 +48,8 @@ impl RabbitDriver {
                 Err(error) if lacks_permission(&error) => findings.warn(
                     "permission",
                     format!(
-                        "the user has lost the read permission on the queue, so the source can stop \
-                         receiving messages at any time; grant the permission again; the broker's refusal \
-                         was: {}",
+                        "the source can stop receiving messages at any time, because the user has lost the \
+                         read permission on the queue; grant it again (cause: {})",
                         Chain(&error)
                     ),
                 ),

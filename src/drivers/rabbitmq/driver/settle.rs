@@ -76,8 +76,7 @@ impl RabbitDriver {
             tracing::warn!(
                 target: LOG, queue = self.queue, messages = batch.len(),
                 "requeued messages may be redelivered out of order, because the broker is slow or another \
-                 consumer is receiving them; lower `max_prefetch`, and consume from only one process at a \
-                 time"
+                 consumer is receiving them; use a single consumer with a lower `max_prefetch`"
             );
         }
         results.extend(rest);
@@ -125,9 +124,9 @@ impl RabbitDriver {
             self.order_warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue,
-                    "requeued messages may be redelivered out of order, because before RabbitMQ 4.3, a \
-                     quorum queue without a delivery limit moves them to the back; set a high \
-                     `delivery-limit` in the queue's policy"
+                    "requeued messages may be redelivered out of order, because this RabbitMQ version moves \
+                     them to the back of the queue; to prevent this, set a high `delivery-limit` in the \
+                     queue's policy"
                 )
             });
         }

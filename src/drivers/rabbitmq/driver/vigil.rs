@@ -100,8 +100,8 @@ impl Vigil {
     fn leave(&self) {
         tracing::warn!(
             target: LOG, queue = self.queue, host = %Escaped(&self.host),
-            "the queue is not responding on the current node, which may be cut off from its cluster; moving \
-             the source to another node"
+            "the queue is not responding on the current node, which may be cut off from its cluster; \
+             switching to another node automatically"
         );
         self.client.publisher.leave(&self.host, |_| true);
         self.client.consuming.leave(&self.host);

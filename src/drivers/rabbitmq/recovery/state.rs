@@ -84,8 +84,8 @@ impl State {
                 let error = Chain(&error);
                 tracing::warn!(
                     target: LOG, error = %Escaped(&error),
-                    "failed to restore part of the topology (an exchange, queue or binding), so messages \
-                     may not reach their queues; retrying"
+                    "failed to restore an exchange, queue or binding, so messages may not reach their \
+                     queues; retrying"
                 );
             }
             None if earlier.is_some() => tracing::info!(target: LOG, "restored {}", Escaped(object)),
