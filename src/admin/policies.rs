@@ -1,4 +1,4 @@
-//! Finds the settings of policies that delete dead letters or retries. Does no I/O.
+//! Finds the settings of policies that delete messages, dead letters or retries. Does no I/O.
 //!
 //! RabbitMQ applies one policy and one operator policy to a queue, and the lower of their limits wins. It reports both for
 //! an existing queue. For a queue that is yet to be created, or that a policy has deleted, their patterns are matched here.
@@ -9,10 +9,15 @@ mod tests;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
+use super::plan::DELIVERY_LIMIT;
 use crate::broker::{Hazard, Hazards, Limit};
 use crate::queue::dead_letter_queue;
 
-const LIMITS: [Limit; 4] = [Limit::Expires, Limit::MessageTtl, Limit::MaxLength, Limit::MaxLengthBytes];
+const LIMITS: [Limit; 5] =
+    [Limit::Expires, Limit::MessageTtl, Limit::MaxLength, Limit::MaxLengthBytes, Limit::Deliveries];
+
+/// The number of crashes after which windlass itself dead-letters a message.
+const CRASHES: u64 = 20;
 
 /// The policies of a virtual host. A list is empty if the user may not read it.
 pub(super) struct Policies<'a> {
@@ -52,6 +57,7 @@ impl<'a> Policies<'a> {
             }
         }
         Hazards {
+            of_queue: self.of_queue(queue),
             as_dead_letter_queue: self.of_dead_letter_queue(queue),
             of_missing_dead_letter_queue: match has_dead_letter_queue {
                 true => Vec::new(),
@@ -59,6 +65,25 @@ impl<'a> Policies<'a> {
             },
             of_wait_queues,
         }
+    }
+
+    /// A TTL or a length limit on the queue itself is a usual choice, and so is any policy on another application's queue.
+    fn of_queue(&self, queue: &Value) -> Vec<Hazard> {
+        if !is_own(queue) {
+            return Vec::new();
+        }
+        let applied = self.applied_to(queue);
+        let passes_on = !applied.definition["dead-letter-exchange"].is_null()
+            || !queue["arguments"]["x-dead-letter-exchange"].is_null();
+        // On a keyed queue, each deploy counts as a delivery.
+        let is_keyed = queue["arguments"]["x-single-active-consumer"] == true;
+        let lowest_safe_limit = if is_keyed { DELIVERY_LIMIT.into() } else { CRASHES + 1 };
+        let deletes = |hazard: &Hazard| match hazard.limit {
+            Limit::Expires => true,
+            Limit::Deliveries => !passes_on && hazard.value < lowest_safe_limit,
+            Limit::MessageTtl | Limit::MaxLength | Limit::MaxLengthBytes => false,
+        };
+        self.limits(&applied).filter(deletes).collect()
     }
 
     fn of_dead_letter_queue(&self, queue: &Value) -> Vec<Hazard> {
@@ -72,6 +97,7 @@ impl<'a> Policies<'a> {
         let own = format!("windlass.{}", queue["name"].as_str().unwrap_or_default());
         let deletes = |hazard: &Hazard| match hazard.limit {
             Limit::Expires => true,
+            Limit::Deliveries => false,
             _ if passes_on || !hazard.is_operator && hazard.policy == own => false,
             Limit::MessageTtl => true,
             Limit::MaxLength | Limit::MaxLengthBytes => !rejects,
@@ -88,6 +114,7 @@ impl<'a> Policies<'a> {
         let applied = self.applied_to(queue);
         let harms = |hazard: &Hazard| match hazard.limit {
             Limit::Expires => true,
+            Limit::Deliveries => false,
             Limit::MessageTtl => queue["arguments"]["x-message-ttl"].as_u64() > Some(hazard.value),
             // In a quorum queue, the policy overrides the argument `reject-publish`.
             Limit::MaxLength | Limit::MaxLengthBytes => applied.definition["overflow"] == "drop-head",
@@ -143,6 +170,11 @@ impl<'a> Policy<'a> {
     fn new(json: &'a Value) -> Self {
         Self { json, pattern: json["pattern"].as_str().and_then(|pattern| Regex::new(pattern).ok()) }
     }
+}
+
+/// Returns true if the queue has the arguments of `create_queue`.
+pub(super) fn is_own(queue: &Value) -> bool {
+    queue["arguments"]["x-delivery-limit"] == DELIVERY_LIMIT
 }
 
 /// Returns the policy that the broker will choose, unless that depends on a pattern that cannot be matched here.

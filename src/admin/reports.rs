@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::plan::DELIVERY_LIMIT;
-use super::policies::Policies;
+use super::policies::{Policies, is_own};
 use crate::broker::{
     Hazards, ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
 };
@@ -80,10 +79,13 @@ impl<'a> Described<'a> {
     }
 
     /// Returns the growth of a counter in a step. Samples are newest first, and the present value comes before them.
+    ///
+    /// A counter can have one sample fewer than the others. To take that for 0 would put its whole value into the last step.
     fn growth(&self, name: &str, step: usize) -> u64 {
         let samples = &self.history["message_stats"][format!("{name}_details")]["samples"];
-        let sample = |index: usize| samples[index]["sample"].as_u64().unwrap_or(0);
-        step.checked_sub(1).map_or(self.counter(name), sample).saturating_sub(sample(step))
+        let sample = |index: usize| samples[index]["sample"].as_u64();
+        let end = step.checked_sub(1).map_or(Some(self.counter(name)), sample);
+        end.zip(sample(step)).map_or(0, |(end, start)| end.saturating_sub(start))
     }
 
     fn steps(&self, waits: &[Self]) -> Vec<Step> {
@@ -151,7 +153,7 @@ impl<'a> Described<'a> {
             purpose: self.purpose(),
             wait_queues: wait_queues.collect(),
             has_dead_letter_exchange: self.has("dead-letter-exchange"),
-            is_own: self.json["arguments"]["x-delivery-limit"] == DELIVERY_LIMIT,
+            is_own: is_own(self.json),
             hazards,
         }
     }
@@ -200,5 +202,26 @@ impl<'a> Described<'a> {
         // No counter has the rejections, but each one makes room for a delivery.
         let position = settled + self.counter("deliver_get");
         Some(Totals { reported: Some(reported), position: Some(position), ..Totals::new(settled, retries) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_counter_that_lacks_its_oldest_sample_has_not_grown_there() {
+        let samples = |count| json!({ "samples": vec![json!({ "sample": 1_000 }); count] });
+        let queues = [json!({ "name": "orders", "message_stats": { "ack": 1_200 } })];
+        let history = [json!({
+            "name": "orders",
+            "messages_details": samples(4),
+            "message_stats": { "ack_details": samples(3) },
+        })];
+        let listed = read(&queues, &history, &Policies::new(&[], &[]), Duration::ZERO);
+        let steps = &listed[0].report.as_ref().unwrap().steps;
+        assert_eq!(Vec::from_iter(steps.iter().map(|step| step.acked)), [200, 0, 0, 0]);
     }
 }

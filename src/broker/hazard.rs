@@ -1,10 +1,12 @@
-//! The settings of RabbitMQ policies that delete dead letters or retries, and the warning about them.
+//! The settings of RabbitMQ policies that delete messages, dead letters or retries, and the warning about them.
 
 use std::fmt;
 
 /// The settings that threaten the messages of one queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Hazards {
+    /// Those that delete its own messages.
+    pub(crate) of_queue: Vec<Hazard>,
     /// Those of the queue itself, which matter if it has the dead letters of another one.
     pub(crate) as_dead_letter_queue: Vec<Hazard>,
     /// Those that `<queue>.dlq` will get, if it is missing.
@@ -29,6 +31,7 @@ pub(crate) enum Limit {
     MessageTtl,
     MaxLength,
     MaxLengthBytes,
+    Deliveries,
 }
 
 impl Limit {
@@ -38,32 +41,40 @@ impl Limit {
             Self::MessageTtl => "message-ttl",
             Self::MaxLength => "max-length",
             Self::MaxLengthBytes => "max-length-bytes",
+            Self::Deliveries => "delivery-limit",
         }
     }
 }
 
-/// The hazards of a queue's dead-letter queue and of its wait queues. The text does not name the queue, so that a tool can
+/// The hazards of a queue, its dead-letter queue and its wait queues. The text does not name the queue, so that a tool can
 /// print it once for all queues that a policy matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Threatened {
+    queue: Vec<Hazard>,
     dead_letters: Vec<Hazard>,
     waits: Vec<Hazard>,
 }
 
 impl Threatened {
     /// Returns `None` without any hazard.
-    pub(crate) fn of(dead_letters: &[Hazard], waits: &[Hazard]) -> Option<Self> {
-        let is_safe = dead_letters.is_empty() && waits.is_empty();
-        (!is_safe).then(|| Self { dead_letters: dead_letters.to_vec(), waits: waits.to_vec() })
+    pub(crate) fn of(queue: &[Hazard], dead_letters: &[Hazard], waits: &[Hazard]) -> Option<Self> {
+        let is_safe = queue.is_empty() && dead_letters.is_empty() && waits.is_empty();
+        (!is_safe).then(|| Self {
+            queue: queue.to_vec(),
+            dead_letters: dead_letters.to_vec(),
+            waits: waits.to_vec(),
+        })
     }
 
     fn consequence(&self, hazard: &Hazard) -> &'static str {
         match (hazard.limit, self.dead_letters.contains(hazard), self.waits.contains(hazard)) {
+            (Limit::Deliveries, ..) => "drop messages after that many crashes or restarts",
+            (Limit::Expires, false, false) => "delete the queue with its messages if it has no consumer",
             (Limit::Expires, true, true) => {
                 "delete the dead-letter queue and the wait queues with their messages"
             }
             (Limit::Expires, true, false) => "delete the dead-letter queue with its messages",
-            (Limit::Expires, false, _) => "delete the wait queues with their retries and delayed messages",
+            (Limit::Expires, false, true) => "delete the wait queues with their retries and delayed messages",
             (Limit::MessageTtl, true, false) => "delete dead letters after that time",
             (_, true, false) => "delete the oldest dead letters beyond that limit",
             (_, true, true) => "delete dead letters beyond that limit and deliver delayed messages too early",
@@ -74,16 +85,21 @@ impl Threatened {
 
 impl fmt::Display for Threatened {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let only_waits = self.waits.iter().filter(|hazard| !self.dead_letters.contains(hazard));
-        for hazard in self.dead_letters.iter().chain(only_waits) {
-            write!(f, "{hazard}, so RabbitMQ will {}; ", self.consequence(hazard))?;
+        let mut all = Vec::new();
+        for hazard in self.queue.iter().chain(&self.dead_letters).chain(&self.waits) {
+            if !all.contains(&hazard) {
+                write!(f, "{hazard}, so RabbitMQ will {}; ", self.consequence(hazard))?;
+                all.push(hazard);
+            }
         }
-        let queues = match (self.dead_letters.is_empty(), self.waits.is_empty()) {
-            (true, _) => "`*.wait.*`",
-            (_, true) => "the dead-letter queue",
-            _ => "the dead-letter queue and `*.wait.*`",
-        };
-        let is_operator = self.dead_letters.iter().chain(&self.waits).any(|hazard| hazard.is_operator);
+        let places = [
+            (&self.queue, "the queue itself"),
+            (&self.dead_letters, "the dead-letter queue"),
+            (&self.waits, "`*.wait.*`"),
+        ];
+        let names = places.into_iter().filter(|(hazards, _)| !hazards.is_empty()).map(|(_, name)| name);
+        let queues = Vec::from_iter(names).join(" and ");
+        let is_operator = all.iter().any(|hazard| hazard.is_operator);
         let who = if is_operator { "ask the broker's administrator to " } else { "" };
         write!(f, "{who}exclude {queues} from the policy's pattern")
     }
@@ -95,7 +111,7 @@ impl fmt::Display for Hazard {
         let kind = if *is_operator { "operator policy" } else { "policy" };
         write!(f, "{kind} {policy:?} sets `{}` to ", limit.key())?;
         match (limit, value) {
-            (Limit::MaxLength | Limit::MaxLengthBytes, _) => write!(f, "{value}"),
+            (Limit::MaxLength | Limit::MaxLengthBytes | Limit::Deliveries, _) => write!(f, "{value}"),
             (_, ..2_000) => write!(f, "{value} ms"),
             (_, ..120_000) => write!(f, "{} s", value / 1_000),
             (_, ..7_200_000) => write!(f, "{} min", value / 60_000),

@@ -171,7 +171,10 @@ pub(crate) enum Purpose {
 /// A fact about a queue that the person on call needs, and that its counts do not show.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Remark {
-    BlockedKey(String),
+    BlockedKey {
+        queue: String,
+        key: String,
+    },
     Policies(Threatened),
     #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Paused,
@@ -190,10 +193,10 @@ pub(crate) enum Remark {
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BlockedKey(key) => write!(
+            Self::BlockedKey { queue, key } => write!(
                 f,
                 "key {key:?} is blocked while its first message is retried; find the error with `windlass messages list \
-                 QUEUE --delayed`, then fix its cause or delete that message"
+                 {queue} --delayed`, then fix its cause or delete that message"
             ),
             Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),

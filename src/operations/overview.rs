@@ -110,9 +110,10 @@ pub struct Watch {
 
 impl QueueStatus {
     /// Returns a warning that the counts do not show, such as a paused queue, the name of a blocked key, or a RabbitMQ
-    /// policy that deletes dead letters.
+    /// policy that deletes messages.
     pub fn remark(&self) -> Option<String> {
-        let blocked = self.blocked_key.clone().map(Remark::BlockedKey);
+        let blocked =
+            self.blocked_key.clone().map(|key| Remark::BlockedKey { queue: self.queue.clone(), key });
         self.remark.as_ref().or(blocked.as_ref()).map(Remark::to_string)
     }
 

@@ -10,7 +10,29 @@ fn policy(name: &str, pattern: &str, priority: i64, definition: Value) -> Value 
 /// Returns the warning for a queue without a dead-letter queue, and with these wait queues.
 fn warning(regular: &[Value], operator: &[Value], waits: &[&Value]) -> Option<String> {
     let hazards = Policies::new(regular, operator).hazards(&json!({ "name": "orders" }), waits, false);
-    Threatened::of(&hazards.of_missing_dead_letter_queue, &hazards.of_wait_queues).map(|all| all.to_string())
+    Threatened::of(&[], &hazards.of_missing_dead_letter_queue, &hazards.of_wait_queues)
+        .map(|all| all.to_string())
+}
+
+#[test]
+fn a_low_delivery_limit_gets_a_warning_if_it_drops_the_messages_of_our_queue() {
+    let plain = json!({ "x-delivery-limit": 1_000_000 });
+    let keyed = json!({ "x-delivery-limit": 1_000_000, "x-single-active-consumer": true });
+    for (arguments, definition, drops) in [
+        (&plain, json!({ "delivery-limit": 20 }), true),
+        (&plain, json!({ "delivery-limit": 21 }), false),
+        (&keyed, json!({ "delivery-limit": 21 }), true),
+        (&keyed, json!({ "delivery-limit": 1_000_000 }), false),
+        (&keyed, json!({ "delivery-limit": 2, "dead-letter-exchange": "archive" }), false),
+        (&json!({}), json!({ "delivery-limit": 2 }), false),
+        (&plain, json!({ "message-ttl": 9, "max-length": 9 }), false),
+        (&plain, json!({ "expires": 9 }), true),
+    ] {
+        let policies = [policy("limits", "^orders$", 0, definition)];
+        let queue = json!({ "name": "orders", "arguments": arguments });
+        let hazards = Policies::new(&policies, &[]).hazards(&queue, &[], true);
+        assert_eq!(hazards.of_queue.len(), usize::from(drops), "{arguments}, {policies:?}");
+    }
 }
 
 #[test]

@@ -102,8 +102,8 @@ impl Entry {
         Ok(Counted { counts, signs, remark, keys: survey.keys })
     }
 
-    /// Returns the RabbitMQ policies that threaten the dead letters or the retries of the queue. `is_final` is true
-    /// for a dead-letter queue or a stream, which has no retries.
+    /// Returns the RabbitMQ policies that threaten the messages, dead letters or retries of the queue. `is_final` is
+    /// true for a dead-letter queue or a stream, which has no retries.
     fn threatened(&self, dead_report: Option<&Report>, is_final: bool) -> Option<Threatened> {
         let report = self.queue.report.as_ref()?;
         // The queue of another application will never get a wait queue, so a policy that would match one does no harm.
@@ -119,7 +119,11 @@ impl Entry {
             None if needs_queues && is_default => &report.hazards.of_missing_dead_letter_queue,
             None => &[],
         };
-        Threatened::of(dead_letters, if needs_queues { &report.hazards.of_wait_queues } else { &[] })
+        if needs_queues {
+            Threatened::of(&report.hazards.of_queue, dead_letters, &report.hazards.of_wait_queues)
+        } else {
+            Threatened::of(&[], dead_letters, &[])
+        }
     }
 
     /// Takes only the report of a queue without a dead-letter queue. It may be that of another program, and counting

@@ -44,7 +44,8 @@ impl Recent {
         // The newest acks prove nothing, because their publishes may not be reported yet.
         let has_outcome = |&at: &usize| failures(at..at + 1) > 0 || at >= SKEW && acks(at..at + 1) > 0;
         let start = (0..steps.len()).find(has_outcome).unwrap_or(steps.len());
-        let latest = start.max(SKEW)..start + SPAN;
+        // Nor do the oldest ones, whose publishes may precede the history. Its last sample can be missing, too.
+        let latest = start.max(SKEW)..(start + SPAN).min(steps.len().saturating_sub(SKEW + 1));
         let acked = acks(latest.clone());
         let most_failures = failures(latest.start - SKEW..latest.end + SKEW);
         let succeeds = acked > most_failures;

@@ -1,4 +1,4 @@
-//! The warnings about RabbitMQ policies that delete dead letters or retries.
+//! The warnings about RabbitMQ policies that delete messages, dead letters or retries.
 
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ async fn status_names_the_policies_that_delete_messages() {
     let site = Site::rabbitmq().await;
     site.broker.create_queues(["bills", "hosted", "orders", "parcels", "safe"]).await.unwrap();
     site.broker.publish_after("orders", "{}", Duration::from_secs(3_600)).await.unwrap();
+    site.broker.create_keyed_queue("entries", 1).await.unwrap();
+    put(&site, "policies", "few", "^entries$", json!({ "delivery-limit": 2 })).await;
     let four_weeks = json!({ "expires": 2_419_200_000_u64 });
     // Only the broker can match a pattern with a lookahead.
     put(&site, "policies", "tidy", r"^(?=orders)\w+\.wait\.", four_weeks.clone()).await;
@@ -30,6 +32,8 @@ async fn status_names_the_policies_that_delete_messages() {
         r#"bills: policy "short" sets `max-length`"#,
         r#"hosted, parcels: operator policy "plan" sets `expires` to 28 days"#,
         "the dead-letter queue and the wait queues",
+        "exclude the queue itself and the dead-letter queue and `*.wait.*`",
+        r#"entries: policy "few" sets `delivery-limit` to 2, so RabbitMQ will drop messages"#,
         r#"orders: policy "tidy" sets `expires`"#,
     ];
     until("all policies are named", async || {

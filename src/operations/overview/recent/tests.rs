@@ -61,6 +61,14 @@ fn successes_from_before_an_outage_do_not_hide_it() {
 }
 
 #[test]
+fn a_burst_of_retries_after_a_long_delay_is_no_success() {
+    // The publishes of the new burst are not reported yet, and those of the old one have left the history.
+    for oldest in 37..40 {
+        assert_eq!(judge(false, |age| (if age == 0 || age == oldest { 200 } else { 0 }, 0)), "unknown");
+    }
+}
+
+#[test]
 fn one_failing_replica_is_no_failing_queue() {
     assert_eq!(judge(true, |_| (100, 70)), "unknown");
 }
