@@ -137,6 +137,18 @@ async fn an_error_of_the_broker_names_the_line_from_which_to_go_on() {
         [errors.recv().unwrap(), error.to_string()],
         ["publish: invalid (line 1)", "publish: no connection (line 3)"]
     );
+
+    let (mut pipe, input) = tokio::io::duplex(64);
+    let running = tokio::spawn(async move { import.run(BufReader::new(input)).await });
+    pipe.write_all(b"1\n").await.unwrap();
+    orders.until(|orders| orders.messages().len() == 1).await.unwrap();
+    orders
+        .fail_next(Operation::Publish, Error::new(ErrorKind::Unconfirmed, "publish").with_message("frozen"));
+    pipe.write_all(b"2\n").await.unwrap();
+    let error = running.await.unwrap().unwrap_err().to_string();
+    for text in ["frozen; all earlier lines were published", "`Import::start_line` to 2,", "may duplicate"] {
+        assert!(error.contains(text), "{error}");
+    }
 }
 
 #[tokio::test]

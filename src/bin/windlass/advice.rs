@@ -27,6 +27,7 @@ pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     ("an `admin::Deployment`", "the `--deployment` file"),
     ("`Deployment`", "`--deployment` file"),
     ("`windlass::json_lines`", "`windlass publish --help`"),
+    ("`Import::start_line`", "`--start-line`"),
     ("`max_line_bytes`", "`--max-line-bytes`"),
     ("`max_per_key`", "`--max-per-key`"),
     ("`max_concurrent`", "`--max-concurrent`"),

@@ -58,7 +58,8 @@ Latest-only messages:
   export cannot replace newer messages. This requires a keyed queue on PostgreSQL or SQLite.
 
 Resuming:
-  After Ctrl-C, the command prints how many messages it published and the line to pass to `--start-line`."#;
+  After Ctrl-C, the command prints how many messages it published and the line to pass to `--start-line`.
+  If the broker fails midway, the error names that line. Resuming there may duplicate some messages."#;
 
 const CREATE_HELP: &str = r#"Deployment file (every field is optional; the dead-letter limits shown are the defaults):
   vhost = "shop"

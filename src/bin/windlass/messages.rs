@@ -47,7 +47,12 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
             text += &format!("; to resume, run the command on the same input with `--start-line {line}`");
         }
     }
-    let output = Output::new(text, json).exit_if(bad_lines > 0, Exit::Invalid);
+    let found_nothing = published == 0 && bad_lines == 0 && next_line.is_none();
+    let past_the_end = command
+        .start_line
+        .filter(|_| found_nothing)
+        .map(|line| format!("the input has no messages from line {line} on; check `--start-line`"));
+    let output = Output::new(text, json).with_notes(past_the_end).exit_if(bad_lines > 0, Exit::Invalid);
     Ok(output.exit_if(next_line.is_some(), Exit::Incomplete))
 }
 

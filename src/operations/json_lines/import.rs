@@ -147,7 +147,11 @@ impl Import {
                         imported.bad_lines += 1;
                         self.report(error, number, &mut in_a_row)?;
                     }
-                    Err(error) => return Err(error.with_context("line", number.to_string())),
+                    Err(error) => {
+                        let error =
+                            if imported.published > 0 { advise_resuming(error, number) } else { error };
+                        return Err(error.with_context("line", number.to_string()));
+                    }
                 }
             }
             Ok(imported)
@@ -230,6 +234,15 @@ impl Import {
         );
         Err(invalid(text).with_context("line", number.to_string()))
     }
+}
+
+/// Adds how to resume at the line that has failed. Results arrive in order, so each earlier line has its result.
+fn advise_resuming(error: Error, number: u64) -> Error {
+    let cause = error.message().map(|message| format!("{message}; ")).unwrap_or_default();
+    error.with_message(format!(
+        "{cause}all earlier lines were published, unless they were skipped; to resume, set \
+         `Import::start_line` to {number}, which may duplicate some messages from that line on"
+    ))
 }
 
 impl fmt::Debug for Import {
