@@ -48,8 +48,8 @@ impl Api {
             .filter(|url| !admin.url.contains(['@', '?', '#']) && !url.cannot_be_a_base())
             .ok_or_else(|| {
                 invalid(
-                    "`url` must look like https://host:15671; pass the user and password as separate \
-                     arguments",
+                    "the management API URL must look like http://host:15672 or https://host:15671, without \
+                     credentials, `?` or `#`",
                 )
             })?;
         let identity = admin.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &*key.0));
@@ -154,7 +154,13 @@ impl Api {
                 );
                 self.error(ErrorKind::Refused).with_message(text).with_transient(false).with_source(error)
             }
-            Failure::Disconnected(error) => self.error(ErrorKind::Disconnected).with_source(error),
+            Failure::Disconnected(error) => {
+                let error = self.error(ErrorKind::Disconnected).with_source(error);
+                if error.is_unreachable() {
+                    return error;
+                }
+                error.with_message(format!("received no valid HTTP response; {NOT_RABBITMQ}"))
+            }
             Failure::TooLarge => {
                 let text = format!("the response exceeds the limit of {MAX_BYTES} bytes; {NOT_RABBITMQ}");
                 self.error(ErrorKind::Other).with_message(text).with_transient(false)
@@ -173,17 +179,25 @@ impl Api {
             _ => (ErrorKind::Other, status.is_server_error()),
         };
         let reason = match (&answer["reason"], &answer["error"]) {
+            (Value::Null, Value::Null) if self.url.path().trim_end_matches('/').ends_with("/api") => {
+                "remove `/api` from the end of the management API URL".to_owned()
+            }
             (Value::Null, Value::Null) => NOT_RABBITMQ.to_owned(),
             (Value::Null, reason) | (reason, _) => {
                 let reason = reason.as_str().map_or_else(|| reason.to_string(), str::to_owned);
                 self.secrets.hide(&reason).chars().take(MAX_REASON).collect()
             }
         };
-        self.error(kind).with_message(format!("{status}: {reason}")).with_transient(transient)
+        let fix = match kind {
+            ErrorKind::Unauthorized => "; check the management API credentials in `Admin::new`",
+            _ => "",
+        };
+        self.error(kind).with_message(format!("{status}: {reason}{fix}")).with_transient(transient)
     }
 }
 
-const NOT_RABBITMQ: &str = "check that `url` points to the RabbitMQ management API";
+const NOT_RABBITMQ: &str =
+    "check that the URL points to the RabbitMQ management API, usually on port 15672 or 15671";
 
 impl Request {
     pub(super) fn put<const N: usize>(path: [&str; N], body: Value) -> Self {

@@ -8,13 +8,7 @@ use super::files::{parse, read};
 
 /// Adds the management API to a connector, if the command has one.
 pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
-    // The variable is not enough for a deployment, which changes the broker. Without its login, it must not stop the
-    // commands that need no list.
-    let has_login =
-        ["WINDLASS_ADMIN_USER", "WINDLASS_ADMIN_PASSWORD"].iter().all(|name| variable(name).is_some());
-    let from_variable =
-        variable("WINDLASS_ADMIN_URL").filter(|_| has_login && !matches!(cli.command, Command::Create(_)));
-    let Some(url) = cli.admin_url.clone().or(from_variable) else {
+    let Some(url) = cli.management_url() else {
         return match (&cli.admin_ca_file, &cli.command) {
             (Some(_), _) | (_, Command::Create(Create { deployment: Some(_), .. })) => Err(invalid(
                 "`--admin-ca-file` and `--deployment` require the management API; pass `--admin-url`".into(),

@@ -22,6 +22,7 @@ pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     ("the API docs of `Settings`", "`windlass --help`"),
     ("`Settings`", "`windlass --help`"),
     ("`Admin::apply`", "applying the deployment from the service's code"),
+    ("`Admin::new`", "WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD"),
     ("`Admin::ca`", "`--admin-ca-file`"),
     ("`Deployment::password`", "the environment variable WINDLASS_ADMIN_SERVICE_PASSWORD"),
     ("an `admin::Deployment`", "the `--deployment` file"),

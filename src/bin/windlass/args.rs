@@ -396,6 +396,17 @@ impl Cli {
             || variable("WINDLASS_READ_ONLY").is_some_and(|value| !matches!(&*value, "0" | "false"))
     }
 
+    /// Returns the URL of the management API: `--admin-url`, or else WINDLASS_ADMIN_URL.
+    pub(crate) fn management_url(&self) -> Option<String> {
+        // The variable is not enough for a deployment, which changes the broker. Without its login, it must not stop
+        // the commands that need no list.
+        let has_login =
+            ["WINDLASS_ADMIN_USER", "WINDLASS_ADMIN_PASSWORD"].iter().all(|name| variable(name).is_some());
+        let from_variable = variable("WINDLASS_ADMIN_URL")
+            .filter(|_| has_login && !matches!(self.command, Command::Create(_)));
+        self.admin_url.clone().or(from_variable)
+    }
+
     /// Refuses a forbidden change, and options that the command would ignore.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_read_only() && self.command.changes() {

@@ -6,13 +6,14 @@ use windlass::overview::Overview;
 use windlass::source::SourceOptions;
 use windlass::{Broker, Result};
 
-use super::args::{Cli, Command, Watched, variable};
+use super::args::{Cli, Command, Watched};
 use super::terminal::{Output, note};
 use super::{letters, live, messages, queues, servers, status};
 
 /// Runs a command. `other` is the broker to which messages move, if it is another one.
 pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> Result<Output> {
     let options = &cli.source_options();
+    let lacks_api = broker.system() == "rabbitmq" && cli.management_url().is_none();
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, command).await, &[][..]),
         Command::Convert(command) => {
@@ -20,7 +21,8 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
         }
         Command::Migrate { lock_wait } => (queues::migrate(broker, *lock_wait).await, &[][..]),
         Command::Status(command) => (
-            Box::pin(status::run(overview(broker, options, &command.watched), command, cli.json)).await,
+            Box::pin(status::run(overview(broker, options, &command.watched), command, cli.json, lacks_api))
+                .await,
             &command.watched.queues[..],
         ),
         Command::Messages(command) => (
@@ -66,10 +68,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             &command.watched.queues[..],
         ),
         Command::Metrics(command) => {
-            if broker.system() == "rabbitmq"
-                && cli.admin_url.is_none()
-                && variable("WINDLASS_ADMIN_URL").is_none()
-            {
+            if lacks_api {
                 note(
                     "the backlog metric excludes messages in flight, so an autoscaler may stop busy consumers; pass \
                      `--admin-url` to include them",

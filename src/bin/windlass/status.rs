@@ -19,10 +19,16 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) async fn run(overview: Overview, command: &Status, as_json: bool) -> Result<Output> {
+/// `lacks_api` is true on RabbitMQ without its management API.
+pub(crate) async fn run(
+    overview: Overview,
+    command: &Status,
+    as_json: bool,
+    lacks_api: bool,
+) -> Result<Output> {
     let has_names = !command.watched.queues.is_empty();
     if command.watch {
-        return watch(overview, has_names, command.interval.unwrap_or(INTERVAL), as_json).await;
+        return watch(overview, has_names, command.interval.unwrap_or(INTERVAL), as_json, lacks_api).await;
     }
     // A script may have a short timeout.
     let interval = command.interval.unwrap_or(if as_json { Duration::ZERO } else { INTERVAL });
@@ -34,7 +40,7 @@ pub(crate) async fn run(overview: Overview, command: &Status, as_json: bool) -> 
         // Two counts cannot tell a trend from a backlog that wavers.
         statuses.iter_mut().for_each(|status| status.trend = None);
     }
-    Ok(describe(&statuses))
+    Ok(describe(&statuses, lacks_api))
 }
 
 /// With names, or if no queue can be counted, the first error ends the command.
@@ -48,7 +54,13 @@ pub(crate) fn check(statuses: Result<Vec<QueueStatus>>, has_names: bool) -> Resu
 }
 
 /// Counts until a signal arrives. Only an error of the first count ends the command, because outages pass.
-async fn watch(overview: Overview, has_names: bool, interval: Duration, as_json: bool) -> Result<Output> {
+async fn watch(
+    overview: Overview,
+    has_names: bool,
+    interval: Duration,
+    as_json: bool,
+    lacks_api: bool,
+) -> Result<Output> {
     let (mut watch, mut is_first) = (overview.watch(), true);
     let counting = async {
         loop {
@@ -57,7 +69,7 @@ async fn watch(overview: Overview, has_names: bool, interval: Duration, as_json:
             let statuses =
                 if std::mem::take(&mut is_first) { Ok(check(statuses, has_names)?) } else { statuses };
             // A program such as `head` may have closed the output.
-            if show(statuses, as_json).is_err() {
+            if show(statuses, as_json, lacks_api).is_err() {
                 return Ok(Output::default());
             }
             // Slow counts keep the broker busy for at most a fifth of the time.
@@ -72,13 +84,13 @@ async fn watch(overview: Overview, has_names: bool, interval: Duration, as_json:
     }
 }
 
-fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool) -> io::Result<()> {
+fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool, lacks_api: bool) -> io::Result<()> {
     let output = statuses.map_or_else(
         |error| {
             Output::new("failed to read the queue counts; retrying", Value::Null)
                 .with_notes([Chain(&error).to_string()])
         },
-        |statuses| describe(&statuses),
+        |statuses| describe(&statuses, lacks_api),
     );
     let (mut out, now) =
         (io::stdout(), SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
@@ -92,7 +104,7 @@ fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool) -> io::Result<()> {
     Ok(())
 }
 
-fn describe(statuses: &[QueueStatus]) -> Output {
+fn describe(statuses: &[QueueStatus], lacks_api: bool) -> Output {
     let header = [
         "queue",
         "ready",
@@ -109,7 +121,9 @@ fn describe(statuses: &[QueueStatus]) -> Output {
         if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
     if text.contains(['~', '?']) {
         text += "\n\n ~ approximate, ? unknown";
-        if statuses.iter().any(|status| status.counts.is_ok() && !status.has_counters()) {
+        if lacks_api {
+            text += "; for rates, more counts and better verdicts, pass `--admin-url http://HOST:15672`";
+        } else if statuses.iter().any(|status| status.counts.is_ok() && !status.has_counters()) {
             text += "; some rates are unknown because the broker reports no ack count for those queues";
         }
     }

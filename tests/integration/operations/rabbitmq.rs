@@ -27,12 +27,13 @@ async fn without_the_management_api_the_error_says_what_to_pass() {
             .expect(2, &["name the queues", "--admin-url", "WINDLASS_ADMIN_USER"]);
     }
     site.broker.create_queue("orders").await.unwrap();
+    Program::new(&site.url).run("status orders").await.expect(0, &["pass `--admin-url"]);
     let program = site.program.with("WINDLASS_ADMIN_PASSWORD", "s3cr3t");
     let warned = program.run("status orders").await;
     warned.expect(0, &["orders", "in-flight messages are unknown"]);
     assert!(!warned.notes.contains('\x1b'), "a pipe has colour codes: {warned:?}");
     let refused = program.run("status").await;
-    refused.expect(1, &["login refused"]);
+    refused.expect(1, &["login refused", "credentials in WINDLASS_ADMIN_USER"]);
     assert!(!refused.notes.contains("s3cr3t"), "{refused:?}");
 }
 
