@@ -78,10 +78,7 @@ fn advice_is_given_once_and_says_when_it_is_for_code() {
             "keep a token in `password_file`",
         ),
         ("remove the `group` option", "remove the `--group` option"),
-        (
-            "use `ordered_by_key`",
-            "use `ordered_by_key` (only available in the service's Rust code: `ordered_by_key`)",
-        ),
+        ("use `ordered_by_key`", "use `ordered_by_key` (in the service's code)"),
         ("must be `full`, `ca` or `none`", "must be `full`, `ca` or `none`"),
     ] {
         assert_eq!(for_cli(library), cli);

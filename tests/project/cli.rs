@@ -128,6 +128,8 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("", None, 2, "Usage"),
         ("dlq redrive orders --rate 0", None, 2, "--rate"),
         ("dlq purge orders --yes", None, 2, "--all"),
+        ("dlq purge orders", None, 2, "pass a filter"),
+        ("dlq retry orders", None, 2, "`windlass dlq redrive`"),
         ("dlq purge orders --yes --error=", None, 2, "--error"),
         ("publish orders {} --header tenant", None, 2, "NAME=VALUE"),
         ("publish orders {} --group billing", Some("memory:"), 2, "remove them"),

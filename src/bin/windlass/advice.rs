@@ -71,9 +71,8 @@ pub(crate) fn for_cli(text: &str) -> String {
     for (name, replacement) in REPLACEMENTS {
         text = text.replace(name, replacement);
     }
-    let in_code = Vec::from_iter(ONLY_IN_CODE.iter().copied().filter(|name| text.contains(name)));
-    if !in_code.is_empty() {
-        text += &format!(" (only available in the service's Rust code: {})", in_code.join(", "));
+    for name in ONLY_IN_CODE {
+        text = text.replacen(name, &format!("{name} (in the service's code)"), 1);
     }
     text
 }

@@ -169,7 +169,9 @@ fn with_unread(output: Output, summary: &Summary) -> Output {
 fn question(queue: &str, summary @ Summary { done, ended_early, .. }: &Summary) -> String {
     let total = amount(summary.total());
     let doubt = if *ended_early { ", but not all of them could be read" } else { "" };
-    format!("{queue} has {total} dead letters{doubt}. Delete the {done} that match?")
+    let letters = if summary.total().value() == Some(1) { "dead letter" } else { "dead letters" };
+    let verb = if *done == 1 { "matches" } else { "match" };
+    format!("{queue} has {total} {letters}{doubt}. Delete the {done} that {verb}?")
 }
 
 fn preview(plan: &Plan, done: &str) -> Output {

@@ -67,7 +67,7 @@ pub(crate) async fn run(
         }
         Messages::Delete { consent, .. } => {
             let words = Words {
-                question: |queue, messages| format!("Delete the {messages} in {queue} that match?"),
+                question: |queue, messages| format!("Delete {messages} matching the filter from {queue}?"),
                 done: "deleted",
             };
             carry_out(limited().plan_delete().await?, queue, consent, &words).await

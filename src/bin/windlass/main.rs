@@ -18,6 +18,7 @@ mod views;
 
 use std::io::{self, Write};
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, Parser};
 use futures::future::join_all;
 use tracing::Level;
@@ -44,7 +45,7 @@ async fn main() {
                 .with_target("windlass::dashboard", Level::INFO),
         )
         .init();
-    let mut cli = Cli::parse();
+    let mut cli = Cli::try_parse().unwrap_or_else(|error| with_tip(error).exit());
     if let Some(warning) = cli.replace_deprecated() {
         note(warning);
     }
@@ -63,6 +64,21 @@ async fn main() {
     output.notes.iter().for_each(|text| note(text));
     // The end of the runtime would wait for a read of standard input.
     std::process::exit(output.exit as i32);
+}
+
+/// Adds a tip to the usage errors for which clap's own text misleads, or has no suggestion.
+fn with_tip(mut error: clap::Error) -> clap::Error {
+    let tip = match (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidSubcommand)) {
+        (Some(ContextValue::Strings(missing)), _) if missing.iter().any(|name| name == "--all") => {
+            "to delete only some dead letters, pass a filter such as `--cause` or `--id` instead of `--all`"
+        }
+        (_, Some(ContextValue::String(name))) if name == "retry" => {
+            "to retry dead letters, use `windlass dlq redrive`"
+        }
+        _ => return error,
+    };
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
 }
 
 async fn run(cli: &Cli) -> Result<Output> {

@@ -121,7 +121,7 @@ async fn change_single_messages(site: &Site) {
     program
         .run("messages delete live --id 1")
         .await
-        .expect(4, &["Delete the 1 message in live", "nothing deleted"]);
+        .expect(4, &["Delete 1 message matching the filter from live?", "nothing deleted"]);
     program.feed("messages delete live --id 1", "y\n").await.expect(0, &["1 message deleted"]);
     program.run("publish live {} --id never --delay 1h").await.expect(0, &[]);
     assert_eq!(program.json("messages delete live --id never --yes").await["deleted"], 1);
