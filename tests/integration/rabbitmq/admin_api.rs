@@ -180,7 +180,7 @@ async fn a_server_that_does_not_answer_is_a_timeout() {
 #[tokio::test]
 async fn answers_of_other_servers_are_errors() {
     let other = plan(Router::new().fallback(|| async { "welcome" })).await;
-    assert!(other.to_string().contains("`url`"), "{other}");
+    assert!(other.to_string().contains("points to the RabbitMQ management API"), "{other}");
     let missing = plan(Router::new()).await;
     assert_eq!((missing.kind(), missing.is_transient()), (ErrorKind::Refused, false), "{missing}");
     let endless = plan(Router::new().fallback(|| async { " ".repeat(17_000_000) })).await;
