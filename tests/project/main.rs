@@ -4,6 +4,7 @@
 
 #[cfg(feature = "cli")]
 mod advice;
+#[cfg(feature = "cli")]
 mod cli;
 mod layers;
 mod logs;
