@@ -102,7 +102,7 @@ impl fmt::Display for ErrorKind {
             Self::Unauthorized => "login refused",
             Self::Timeout => "timed out",
             Self::Invalid => "invalid",
-            Self::Unsupported => "not supported by this broker",
+            Self::Unsupported => "not supported",
             Self::AlreadyClaimed => "the queue is already taken",
             Self::Other => "failed",
         })

@@ -167,8 +167,8 @@ fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> 
     }
     check_size(length, max_bytes)?;
     let mut plain = vec![0; length];
-    let written =
-        decompress_into(block, &mut plain).map_err(|error| format!("invalid lz4 block: {error}"))?;
+    let written = decompress_into(block, &mut plain)
+        .map_err(|error| format!("invalid lz4 block, so the body is corrupt or not lz4: {error}"))?;
     if written != length {
         return Err(format!(
             "the lz4 body decompresses to {written} bytes, but its length prefix says {length}; check the \

@@ -106,9 +106,8 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route is throttled: its messages keep failing (suspected outage); full speed resumes \
-                     when one succeeds; to avoid throttling, use `RetryPolicy::for_up_to` or a \
-                     `circuit_breaker` (see `docs/outages.md`)"
+                    "a route is throttled: its messages keep failing (suspected outage); fix the logged \
+                     error, and full speed resumes with the first success (see `docs/outages.md`)"
                 );
                 self.hint_at_outage(error);
             }
@@ -226,9 +225,9 @@ impl Announcer<'_> {
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                "20 messages failed in a row (suspected outage); full speed resumes when one succeeds; to \
-                 avoid throttling, use `RetryPolicy::for_up_to` or a `circuit_breaker` (see \
-                 `docs/outages.md`)"
+                "20 messages failed in a row (suspected outage); fix the logged error, and full speed \
+                 resumes with the first success (`docs/outages.md` has the alternatives \
+                 `RetryPolicy::for_up_to` and `circuit_breaker`)"
                     .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.

@@ -87,8 +87,8 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "a message was routed by its `windlass-kind` header, because the kind that the router read \
-                 has no route; add a route for that kind, or turn this fallback off with \
+                "no route matches a message's kind, so the router used its `windlass-kind` header instead; \
+                 add a route for the kind in the `kind` field, or turn this fallback off with \
                  `Router::strict_kinds`"
             );
         }

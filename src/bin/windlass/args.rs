@@ -169,7 +169,8 @@ pub(crate) enum Command {
     Metrics(Metrics),
     /// Create or upgrade the PostgreSQL or SQLite schema. Services can keep running
     Migrate {
-        /// How long to wait for open transactions. On PostgreSQL, services may be blocked for this long [default: 2s]
+        /// How long to wait for open transactions. On PostgreSQL, publishers and consumers may have to wait this
+        /// long too [default: 2s]
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         lock_wait: Option<Duration>,
     },
@@ -332,8 +333,8 @@ pub(crate) struct Create {
     #[arg(long, value_name = "COUNT")]
     pub(crate) max_per_key: Option<usize>,
 
-    /// TOML file with the RabbitMQ virtual host, user and policies to create. Requires `--admin-url`. A new user gets
-    /// the password in WINDLASS_ADMIN_SERVICE_PASSWORD
+    /// TOML file with the RabbitMQ virtual host, user and policies to create. Requires `--admin-url`. The password of a new
+    /// user is read from WINDLASS_ADMIN_SERVICE_PASSWORD
     #[arg(long, value_name = "FILE")]
     pub(crate) deployment: Option<PathBuf>,
 }

@@ -16,7 +16,7 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
         let mut unread = Unread(body);
         let fits = output
             .read(FrameDecoder::new(&mut unread))
-            .map_err(|error| format!("invalid lz4 frame: {error}"))?;
+            .map_err(|error| format!("invalid lz4 frame, so the body is corrupt or not lz4: {error}"))?;
         if fits && !unread.0.is_empty() {
             return Err(format!("the body has {} extra bytes after its lz4 frame", unread.0.len()).into());
         }

@@ -212,8 +212,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "setting `topic_prefix` has left some retries unread in the old retry topic; run one consumer \
-             without `topic_prefix` until they are done"
+            "some retries are stuck in the topic that was used before `topic_prefix` was set; run one \
+             consumer without `topic_prefix` until they are done"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")

@@ -155,8 +155,8 @@ impl<'a> Request<'a> {
 }
 
 /// The end of the error for a missing retry or dead-letter topic.
-pub(super) const CREATION_FIX: &str =
-    "; use `create_queue` on the main topic, with `group` in the URL (see `docs/brokers/kafka.md`)";
+pub(super) const CREATION_FIX: &str = "; to create it, use `create_queue` on the main topic, with `group` in the URL (see \
+     `docs/brokers/kafka.md`)";
 
 fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     let purpose = match role {

@@ -181,26 +181,25 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     };
     let name = &stream.name;
     let fault = if !stream.is_own() || stream.is_claim() {
-        "was not created by `create_queue`; use a new queue for dead letters or redriven messages, and \
-         create it with `create_queue`"
+        "was not created by `create_queue`; choose another queue for that, and create it with \
+         `create_queue`"
             .into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
-        "is stored in memory, so it will lose its messages when the server stops; delete it, and create it \
-         again with `create_queue`"
-            .into()
+        format!(
+            "is stored in memory, and loses its messages when the server stops; once it is empty, delete queue \
+             \"{queue}\" and create it again with `create_queue`"
+        )
     } else if let Some(fault) = fault_of_limits(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
-        format!(
-            "has a lower message size limit than stream \"{}\", so it would reject large messages; raise its \
-             `max_msg_size` to {}",
-            origin.name,
-            size(origin)
-        )
+        format!("would reject the largest of them; raise its `max_msg_size` to {}", size(origin))
     } else {
         return Ok(());
     };
-    Err(unsupported(format!("stream \"{name}\" of queue \"{queue}\" {fault}")))
+    Err(unsupported(format!(
+        "stream \"{name}\", which receives dead letters or redriven messages for \"{}\", {fault}",
+        origin.name
+    )))
 }
 
 /// Returns an error if redriven messages would expire. Their dead letters are gone.

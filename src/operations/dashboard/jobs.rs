@@ -138,8 +138,9 @@ impl Jobs {
         self.tasks.spawn(async move {
             match stop.run_until_cancelled(turn.lock()).await {
                 Some(_turn) => finish(work.await),
-                None => finish(Err(Error::new(ErrorKind::Closed, "wait for dead letters")
-                    .with_message("the action was cancelled before it started"))),
+                None => finish(Err(Error::new(ErrorKind::Closed, "wait for dead letters").with_message(
+                    "the dashboard action was stopped before it started, so nothing was changed",
+                ))),
             }
         })
     }
