@@ -139,8 +139,8 @@ fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
         Some(found) if wanted > 1 => {
             tracing::warn!(
                 target: "windlass::broker", queue, found, wanted,
-                "the queue already exists and keeps its `max_per_key` of {found}; to change it to {wanted}, \
-                 use `windlass convert` or `convert_queue`"
+                "the queue already exists and keeps its `max_per_key` of {found:?}; to change it to \
+                 {wanted:?}, use `windlass convert` or `convert_queue`"
             );
             return Ok(());
         }

@@ -107,7 +107,8 @@ impl Announcer<'_> {
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
                     "a route is throttled: its messages keep failing (suspected outage); fix the logged \
-                     error, and full speed resumes with the first success (see `docs/outages.md`)"
+                     error, and full speed resumes with the first success (`docs/outages.md` has the \
+                     alternatives `RetryPolicy::for_up_to` and `circuit_breaker`)"
                 );
                 self.hint_at_outage(error);
             }

@@ -35,8 +35,8 @@ impl Keying {
                 "keyed queues on RabbitMQ are not supported over AMQP 1.0; connect with `amqp://`"
             }
             Self::None => {
-                "this broker does not support keyed queues; use `ordered_by` in a single process, or choose \
-                 another broker (see `docs/ordering.md`)"
+                "this broker does not support keyed queues; use `ordered_by` in a single process, or a \
+                 broker such as PostgreSQL (see `docs/ordering.md`)"
             }
         };
         Err(unsupported(operation, text).with_context("queue", queue))
