@@ -150,8 +150,9 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "`max_prefetch` is too low to keep all workers busy, because on a keyed queue it also counts \
-                 running messages; raise it well above {:?} in all replicas",
+                "`max_prefetch` is too low for workers that can handle {:?} messages at a time, because on \
+                 a keyed queue it also counts running messages; raise it to several times that number in \
+                 all replicas",
                 rules.concurrency * rules.batch_size
             );
         }

@@ -83,8 +83,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
-                "the broker is not delivering messages to this source, and its consumer cannot report the \
-                 stall; if you wrap the source, implement `MessageSource::inner_source` in the wrapper"
+                "a source wrapper seems to hide that this source is blocked, so its consumer cannot report \
+                 the stall; implement `MessageSource::inner_source` in the wrapper (an earlier warning \
+                 names the cause of the stall)"
             );
         }
     }

@@ -329,7 +329,9 @@ impl fmt::Display for HandlerError {
             Self::Validation { direction: Direction::Output, .. } => f.write_str("invalid output"),
             Self::Timeout { after } => write!(f, "timed out after {after:?}"),
             Self::Panicked { message } => write!(f, "panicked: {message}"),
-            Self::RetryExhausted { attempts, .. } => write!(f, "failed {attempts} times"),
+            Self::RetryExhausted { attempts, .. } => {
+                write!(f, "the handler failed on all {attempts} attempts")
+            }
             Self::CircuitOpen { retry_after } => {
                 write!(
                     f,

@@ -11,6 +11,9 @@ use serde_amqp::read::SliceReader;
 /// Messages that are nested more deeply are unreadable.
 const MAX_DEPTH: u32 = 64;
 
+const MALFORMED: &str =
+    "the message's AMQP 1.0 encoding is incomplete or nested too deeply; check the producer";
+
 /// The annotation with an entry for each queue that has dead-lettered the message.
 pub(super) const DEATHS: &str = "x-opt-deaths";
 
@@ -27,7 +30,7 @@ pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
     // `serde_amqp` would overflow the stack, which ends the process.
     let mut rest = &patched[..];
     while !rest.is_empty() {
-        next_value(&mut rest).ok_or("the message is incomplete, or nested too deeply")?;
+        next_value(&mut rest).ok_or(MALFORMED)?;
     }
     // It can panic, too.
     let decode =

@@ -219,8 +219,10 @@ fn fail(replies: impl IntoIterator<Item = Reply>, error: &Error) {
 }
 
 fn stopped() -> Error {
-    Error::new(ErrorKind::Disconnected, "publish")
-        .with_message("the background task that publishes messages has stopped")
+    Error::new(ErrorKind::Disconnected, "publish").with_message(
+        "the task that publishes messages has panicked, or its tokio runtime has shut down; open the \
+            broker again",
+    )
 }
 
 /// A caller whose message may be in the backlog.

@@ -215,8 +215,8 @@ pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
         ),
         Policy::Unknown => (
             ErrorKind::Refused,
-            "SQS counts browsing as receiving, so a redrive policy could dead-letter the messages; allow \
-             `sqs:GetQueueAttributes` to let windlass check for such a policy"
+            "the permission `sqs:GetQueueAttributes` is missing; allow it, so that windlass can check that \
+             browsing will not trigger a redrive policy"
                 .to_owned(),
         ),
     };

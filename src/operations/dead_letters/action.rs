@@ -54,8 +54,8 @@ impl DeadLetters {
         }
         self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => error.with_message(format!(
-                "queue \"{queue}\" does not exist; create it with `create_queue`; if it is a topic, its \
-                 dead letters cannot be redriven"
+                "dead letters cannot be redriven to \"{queue}\", because no queue has that name; if the \
+                 queue was deleted, create it with `create_queue`"
             )),
             _ => error,
         })

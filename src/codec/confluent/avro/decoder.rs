@@ -86,8 +86,8 @@ impl<'a> Decoder<'a> {
             return mismatch;
         }
         Mismatch::new(format_args!(
-            "{mismatch}; in an untagged enum, the date and time fields must be all numbers or all text, and \
-             so must the decimal fields"
+            "{mismatch}; if that enum has date, time or decimal fields, try the same Rust type (number or \
+             string) for all of them"
         ))
     }
 
