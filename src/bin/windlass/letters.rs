@@ -201,7 +201,8 @@ fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Opti
         ),
         _ => format!(
             "skipped {count} dead letters that may belong to another queue; to redrive them, pass \
-             `--include-unknown-origin`; if some are still skipped, use `dlq export` and `publish`"
+             `--include-unknown-origin` or `--id`; if some are still skipped, use `dlq export` and \
+             `publish`"
         ),
     })
 }

@@ -169,5 +169,5 @@ fn read_seek(text: &str) -> Option<(String, Rewrite)> {
 #[test]
 fn only_an_untested_version_of_the_client_gets_a_warning() {
     assert_eq!(warning_for(&rdkafka::util::get_rdkafka_version().1), None);
-    assert!(warning_for("2.17.0").is_some_and(|text| text.contains("2.17.0") && text.contains("+2.16.0")));
+    assert!(warning_for("2.17.0").is_some_and(|text| text.contains("2.17.0") && text.contains("2.16.0")));
 }

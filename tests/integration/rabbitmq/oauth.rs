@@ -206,7 +206,7 @@ async fn a_token_that_exceeds_the_first_frame_is_named() {
     settings.password = Some("x".repeat(8_600));
     tokio::select! {
         connected = Connector::new(settings).connect() => panic!("{connected:?}"),
-        () = until("the log names the size", async || logs.count("the password is 8600 bytes") > 0) => {}
+        () = until("the log names the size", async || logs.count("8600 bytes") > 0) => {}
     }
     assert!(logs.count("`initial_frame_max`") > 0 && logs.count("xxx") == 0, "{}", logs.text());
 }

@@ -53,7 +53,7 @@ async fn the_stream_of_another_program_keeps_its_entries_until_it_is_handed_over
         }
         fail_in_each_way(&broker, "orders", &SourceOptions::default()).await;
         assert_eq!(run::<Value>(&redis, "XREAD STREAMS orders 0").await, before);
-        assert_eq!(logs.text().matches("{orders}.trim").count(), 1, "{}", logs.text());
+        assert_eq!(logs.count("`SET {orders}.trim yes`"), 1, "{}", logs.text());
 
         run::<()>(&redis, "SET {orders}.trim yes").await;
         let source = broker.source("orders").await.unwrap();

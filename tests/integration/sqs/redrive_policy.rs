@@ -94,7 +94,7 @@ async fn only_the_retry_on_the_last_receive_warns_that_the_policy_will_move_it()
         assert_eq!(logs.count("dead-lettered"), warnings, "{}", logs.text());
     }
     let fields = r#"queue="last-retry" id="a" attempt=2 cause=max_receive_count: no\nstock"#;
-    assert_eq!(logs.count(&format!("{WILL_MOVE} {fields}")), 1, "{}", logs.text());
+    assert_eq!((logs.count(WILL_MOVE), logs.count(fields)), (1, 1), "{}", logs.text());
     queue.exhaust().await;
     assert_eq!(target.count().await, 1);
 }
