@@ -87,6 +87,11 @@ impl ErrorKind {
             Self::Other => "other",
         }
     }
+
+    /// Returns true if an explanation says all that the kind would. The other kinds say what became of the request.
+    fn is_implied_by_message(self) -> bool {
+        matches!(self, Self::Invalid | Self::NotFound | Self::Unroutable | Self::AlreadyClaimed)
+    }
 }
 
 impl fmt::Display for ErrorKind {
@@ -103,7 +108,7 @@ impl fmt::Display for ErrorKind {
             Self::Timeout => "timed out",
             Self::Invalid => "invalid",
             Self::Unsupported => "not supported",
-            Self::AlreadyClaimed => "the queue is already taken",
+            Self::AlreadyClaimed => "the queue is already in use",
             Self::Other => "failed",
         })
     }
@@ -111,8 +116,8 @@ impl fmt::Display for ErrorKind {
 
 /// An error of a source or a broker.
 ///
-/// `Display` prints the operation, the kind, the explanation and the context. `Debug` adds all causes, like [`Chain`],
-/// so that an error is readable when `main` returns it.
+/// `Display` prints the operation, the explanation and the context, and the kind unless the explanation implies it.
+/// `Debug` adds all causes, like [`Chain`], so that an error is readable when `main` returns it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -122,7 +127,7 @@ impl fmt::Display for ErrorKind {
 /// let broker = windlass::open("memory:").await?;
 /// let error = broker.publish("orders", "{}").await.unwrap_err();
 /// assert_eq!(error.kind(), ErrorKind::Unroutable);
-/// assert!(error.to_string().ends_with("queue \"orders\" does not exist; create it with `create_queue`"));
+/// assert_eq!(error.to_string(), "publish: queue \"orders\" does not exist; create it with `create_queue`");
 /// # Ok(())
 /// # }
 /// ```
@@ -268,9 +273,11 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.0.operation, self.0.kind)?;
-        if let Some(message) = &self.0.message {
-            write!(f, ": {message}")?;
+        let Repr { operation, kind, .. } = *self.0;
+        match &self.0.message {
+            None => write!(f, "{operation}: {kind}")?,
+            Some(message) if kind.is_implied_by_message() => write!(f, "{operation}: {message}")?,
+            Some(message) => write!(f, "{operation}: {kind}: {message}")?,
         }
         for (index, (key, value)) in self.0.context.iter().enumerate() {
             write!(f, "{}{key} {value}", if index == 0 { " (" } else { ", " })?;
@@ -326,6 +333,15 @@ mod tests {
         assert_eq!(error.to_string(), "receive: no connection (queue orders)");
         assert_eq!(Chain(&error).to_string(), "receive: no connection (queue orders): connection reset");
         assert_eq!(format!("{error:?}"), Chain(&error).to_string());
+    }
+
+    #[test]
+    fn display_omits_a_kind_that_the_explanation_implies() {
+        let missing = Error::new(ErrorKind::NotFound, "open");
+        assert_eq!(missing.to_string(), "open: not found");
+        assert_eq!(missing.with_message("the file is missing").to_string(), "open: the file is missing");
+        let refused = Error::new(ErrorKind::Refused, "publish").with_message("the queue is full");
+        assert_eq!(refused.to_string(), "publish: refused by the broker: the queue is full");
     }
 
     #[test]

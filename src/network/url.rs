@@ -70,8 +70,8 @@ impl Clarity {
             return error;
         }
         let text = format!(
-            "the URL is ambiguous, because it has an `@` after the host; {ENCODE}; the original error is \
-             hidden, as it may quote the password"
+            "the URL has an `@` after the host, probably from a password with special characters; {ENCODE} (the \
+             original error is hidden, as it may quote the password)"
         );
         Error::new(error.kind(), error.operation()).with_transient(error.is_transient()).with_message(text)
     }
@@ -269,7 +269,7 @@ fn decode(part: &str, text: &str) -> Result<String> {
 
 /// Returns the error for the value of a parameter. `expected` completes "must be".
 pub(crate) fn wrong_value(name: &str, expected: &str) -> Error {
-    invalid(format!("`{}` must be {expected}", name.escape_debug())).with_context("parameter", name)
+    invalid(format!("`{}` must be {expected}", name.escape_debug()))
 }
 
 pub(crate) fn invalid(text: impl Into<String>) -> Error {

@@ -29,7 +29,7 @@ crate::support::cases::case!(
 async fn main_prints_an_error_with_its_causes() {
     let broker = windlass::open("memory:").await.unwrap();
     let error = broker.publish("order", "{}").await.unwrap_err();
-    let causes = "no such queue: queue \"order\" does not exist; create it with `create_queue`";
+    let causes = "queue \"order\" does not exist; create it with `create_queue`";
     assert_eq!(format!("{error:?}"), format!("publish: {causes}"), "`main` prints `Debug`");
 }
 

@@ -68,7 +68,7 @@ async fn a_refused_message_is_named_and_kept_and_holds_up_no_other() {
     let progress = fixture.run(|transfer| transfer.rate(2)).await.unwrap();
     assert_eq!(
         Vec::from_iter(progress.refused.iter().map(Error::to_string)),
-        ["publish: invalid: too large (message 0)"]
+        ["publish: too large (message 0)"]
     );
     assert_eq!((result(Ok(progress)), numbers(&fixture.from)), ((99, 1, true), vec![0]));
 }

@@ -46,7 +46,7 @@ impl Endpoint {
         let mut of_url = Settings::default();
         for name in Settings::PARAMETERS {
             if let Some(value) = url.take(name) {
-                of_url.set(name, &value).map_err(|error| error.with_context("parameter", name))?;
+                of_url.set(name, &value)?;
             }
         }
         url.parameters.retain(|(name, _)| !is_overridden(name, &settings));

@@ -330,7 +330,7 @@ mod tests {
         assert!(error("http://host").contains("amqp://"));
         assert!(error("amqp://user:secret@host:port").contains("the host is invalid"));
         assert!(error("amqp://user:secret@host?hartbeat=1").contains("`hartbeat`"));
-        assert!(error("amqp://host?heartbeat=x").contains("parameter heartbeat"));
+        assert!(error("amqp://host?heartbeat=x").contains("`heartbeat` must be"));
         for uri in ["amqp://user:secret@host:port", "amqp://user:secret/1@host", "amqp://user:1?secret@host"]
         {
             assert!(!error(uri).contains("secret"), "{uri}");

@@ -40,7 +40,7 @@ async fn a_wrong_url_is_refused_with_the_fix() {
         ("bullmq://", "such as `bullmq://"),
         ("bullmq://127.0.0.1/bull", "such as `bullmq://"),
         ("bullmq+sentinel://127.0.0.1", "such as `bullmq+sentinel://"),
-        ("bullmq://127.0.0.1?prefix=", "parameter prefix"),
+        ("bullmq://127.0.0.1?prefix=", "`prefix` must be"),
         ("bullmq://127.0.0.1?keep_completed=all", "a number"),
         ("bullmq://127.0.0.1?use_tls=1", "`bullmqs://`"),
     ] {

@@ -31,7 +31,7 @@ async fn a_wrong_or_unsafe_setting_is_refused_without_its_value() {
         ("tls_server_name=a", "tls_verify=ca"),
         ("tls_ca_file=missing", "cannot read"),
         ("ssl.key.pem=s3cr3t", "ssl.key.pem"),
-        ("linger.ms=s3cr3t", "parameter linger.ms"),
+        ("linger.ms=s3cr3t", "`linger.ms` must be"),
         ("lingerms=s3cr3t", "`lingerms` is unknown"),
         ("max.in.flight=6", "enable.idempotence"),
         ("linger.ms=500&publish_timeout_ms=400", "`publish_timeout_ms` must be greater"),

@@ -244,11 +244,11 @@ impl Parameters {
         })
     }
 
-    /// Returns an error that names the parameter, or the variable that has set it.
+    /// Returns an error about a parameter, with the environment variable that has set it, if any.
     pub(super) fn refuse(&self, name: &str, text: &str) -> Error {
         match self.values.get(name) {
             Some((_, Some(variable))) => invalid(text).with_context("variable", *variable),
-            _ => invalid(text).with_context("parameter", name),
+            _ => invalid(text),
         }
     }
 }
