@@ -106,9 +106,9 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route is throttled: its messages keep failing (suspected outage); fix the logged \
-                     error, and full speed resumes with the first success (`docs/outages.md` has the \
-                     alternatives `RetryPolicy::for_up_to` and `circuit_breaker`)"
+                    "a route is throttled, because its messages keep failing (suspected outage); fix the error, \
+                     and full speed will resume by itself (see `docs/outages.md`, also for \
+                     `RetryPolicy::for_up_to` and `circuit_breaker`)"
                 );
                 self.hint_at_outage(error);
             }
@@ -226,16 +226,15 @@ impl Announcer<'_> {
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                "20 messages failed in a row (suspected outage); fix the logged error, and full speed \
-                 resumes with the first success (`docs/outages.md` has the alternatives \
-                 `RetryPolicy::for_up_to` and `circuit_breaker`)"
+                "20 messages failed in a row (suspected outage); fix the error, and full speed will resume by \
+                 itself (see `docs/outages.md`, also for `RetryPolicy::for_up_to` and `circuit_breaker`)"
                     .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
                 format!(
-                    "{}; full speed resumes automatically afterwards; a later log line gives the message's \
-                     id (see `docs/poison_messages.md`)",
+                    "{}; full speed will resume after that message, whose id is logged when it starts (see \
+                     `docs/poison_messages.md`)",
                     reason.explanation()
                 )
             }

@@ -61,8 +61,8 @@ impl ConsumerHandle {
     }
 
     fn refuse_to_wait(&self) -> ShutdownReport {
-        let text = "`stop` was called from one of the consumer's own handlers, so it cannot wait for the \
-            shutdown to finish; use `Context::stop_consumer` instead";
+        let text = "a handler cannot call `stop` on its own consumer, because `stop` waits for all handlers to \
+             finish; use `Context::stop_consumer` instead";
         tracing::warn!(target: LOG, queue = &*self.0.0.queue, "{}", Escaped(text));
         let error = Error::new(ErrorKind::Invalid, "stop consumer").with_message(text);
         ShutdownReport { stats: self.stats(), error: Some(error), ..ShutdownReport::default() }

@@ -63,8 +63,8 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<Qu
             Err(error) if is_denied(&error) => {
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
-                    "`stop_when_idle` is stopping the consumer although the queue may not be empty: the \
-                     broker user lacks the permission to count the ready messages; grant that permission"
+                    "`stop_when_idle` is stopping the consumer without checking that the queue is empty, because \
+                     the broker user is not allowed to count its messages; grant that permission"
                 );
                 return None;
             }

@@ -138,8 +138,7 @@ pub(super) fn summarize<'a>(
 pub(super) fn warn_about_ignored_prefetch(queue: &str) {
     tracing::warn!(
         target: LOG, queue,
-        "the source does not implement `set_prefetch`, so one busy key can block the others, and prefetched \
-         messages can be reordered; if it wraps another source, implement `inner_source` (see \
-         `docs/writing_a_source.md`)"
+        "one busy key can block the others, and messages can be reordered, because your custom source does not \
+         implement `set_prefetch`; implement it, or `inner_source` in a wrapper (see `docs/writing_a_source.md`)"
     );
 }

@@ -75,8 +75,9 @@ impl OutputCheck {
             self.warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue, output = type_name::<O>(),
-                    "messages may be acked although their work is not done: `default_on_result` ignores an \
-                     error or a future inside the handler's `Ok` value; check that value in your `on_result`"
+                    "messages may be acked although their work is not done: the handler returns an error or a \
+                     future inside `Ok`, which `default_on_result` treats as a success; check that value in your \
+                     `on_result`"
                 )
             });
         }

@@ -37,9 +37,8 @@ pub(crate) fn check_retries(source: &dyn MessageSource, policy: &RetryPolicy) {
     if !source.capabilities().exact_attempts && attempts > MAX_DELIVERIES {
         tracing::warn!(
             target: LOG, queue, ?retry_for,
-            "this broker cannot tell retries from crashes, so a failing message will be dead-lettered after \
-             {MAX_DELIVERIES} deliveries, before its retries are used up; limit `RetryPolicy::for_up_to` to \
-             20 days"
+            "a failing message will be dead-lettered before its retries are used up, because windlass allows at \
+             most {MAX_DELIVERIES} deliveries on this broker; limit `RetryPolicy::for_up_to` to 20 days"
         );
     }
 }

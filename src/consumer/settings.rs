@@ -150,9 +150,8 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "`max_prefetch` is too low for workers that can handle {:?} messages at a time, because on \
-                 a keyed queue it also counts running messages; raise it to several times that number in \
-                 all replicas",
+                "some workers will stay idle, because `max_prefetch` is below the {:?} messages that they can \
+                 handle at once; raise it to several times that number in all replicas",
                 rules.concurrency * rules.batch_size
             );
         }
@@ -205,7 +204,7 @@ impl Settings {
         } else if let Some(name) = self.repeated_limit() {
             format!("two shared limits are both named {name:?}; give each a unique name")
         } else if self.keys() > 1 {
-            "a consumer supports only one key function; use either `ordered_by` or a single `max_per_key`"
+            "the consumer has more than one key function; keep only one call of `ordered_by` or `max_per_key`"
                 .to_owned()
         } else if self.per_key.iter().any(|(max, _)| *max == 0) {
             "`max_per_key` is 0, so no message with a key could start; use at least 1".to_owned()

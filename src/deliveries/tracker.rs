@@ -100,9 +100,9 @@ impl Tracker {
         if returns == 2 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = cause.code(),
-                "a message keeps being requeued without a retry limit, and is postponed for longer each \
-                 time; when processing fails, call `StreamDelivery::settle` with the error instead of \
-                 requeuing or dropping the delivery"
+                "a message keeps being requeued without a retry limit, and is postponed for longer each time; \
+                 pass processing errors to `StreamDelivery::settle` instead of requeuing or dropping the \
+                 delivery"
             );
         }
         if returns == 1 { nack } else { Nack::requeue_after(DELAYS.delay(returns - 1, 0), cause.clone()) }

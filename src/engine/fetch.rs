@@ -238,8 +238,8 @@ impl<D: Driver> Shared<D> {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(
                         target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                        "messages that were redelivered after many lost connections are being moved to the \
-                         end of the queue, so that they are not mistaken for poison messages; check the \
+                        "the connection was lost many times, so windlass is moving the redelivered messages to \
+                         the end of the queue to keep them from being mistaken for poison messages; check the \
                          network"
                     );
                 }

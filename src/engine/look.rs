@@ -83,9 +83,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
-                "a source wrapper seems to hide that this source is blocked, so its consumer cannot report \
-                 the stall; implement `MessageSource::inner_source` in the wrapper (an earlier warning \
-                 names the cause of the stall)"
+                "the consumer is stalled but cannot report it, probably because a source wrapper does not \
+                 implement `MessageSource::inner_source`; implement that method, and see the previous warning \
+                 for the cause of the stall"
             );
         }
     }

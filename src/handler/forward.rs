@@ -176,8 +176,8 @@ impl<H> Forwarding<H> {
 fn warn_of_inbox(queue: &str) {
     tracing::warn!(
         target: "windlass::consumer::worker", queue,
-        "a handler that uses an inbox returned `Forward`, so a crash after its transaction commits would \
-         lose the forwarded messages; store them in an `Outbox` instead"
+        "a handler that uses an inbox cannot return `Forward`, because a crash after its commit would lose the \
+         forwarded messages; store them in an `Outbox` instead"
     );
 }
 

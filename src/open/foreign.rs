@@ -8,8 +8,8 @@ const ADDRESS: &str = "the address must start with the broker's scheme, as in `a
                        `postgres://host:port`, `redis://host:port`, `kafka://host:port` or \
                        `nats://host:port`";
 const EVENT_HUBS: &str = "this is an Azure connection string, not a URL; for Event Hubs, write \
-                          `kafka://$ConnectionString@host:9093?tls=true&group=name` with the host from its \
-                          `Endpoint`, and set `password` to the whole string; Service Bus is not supported";
+     `kafka://$ConnectionString@host:9093?tls=true&group=name` with the host from its `Endpoint`, and set \
+     `password` to the whole string (Service Bus is not supported)";
 const KAFKA_LIST: &str = "the scheme must appear only once in a list of Kafka brokers; write \
                           `kafka://host-1:port,host-2:port?group=name`";
 const KAFKA_PLAIN: &str = "this is a Kafka listener address, not a windlass URL; write \

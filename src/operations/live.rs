@@ -239,9 +239,9 @@ impl WaitingMessages {
         let survey = self.broker.survey(&self.queue, &self.options).await?;
         Ok(survey.stats.in_flight.filter(|count| survey.hides_retries && *count > 0).map(|count| {
             format!(
-                "some retries may be left out, because the broker counts them among its {count} unacked \
-                 messages; to include them, pause the consumers and try again after the lease expires (by \
-                 default 30 s; 60 s on SQS)"
+                "the list may omit some retries, because the broker counts them among its {count} unacked \
+                 messages; to include them, pause the consumers, and try again after the lease has expired (30 s \
+                 by default, 60 s on SQS)"
             )
         }))
     }

@@ -87,9 +87,8 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "no route matches a message's kind, so the router used its `windlass-kind` header instead; \
-                 add a route for the kind in the `kind` field, or turn this fallback off with \
-                 `Router::strict_kinds`"
+                "the router has no route for this message's kind, so it chose a route by the `windlass-kind` \
+                 header instead; add a route for the kind, or disable this fallback with `Router::strict_kinds`"
             );
         }
         Choice::Route(route)

@@ -134,7 +134,7 @@ pub(crate) fn announce(
     match suspicion {
         Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
-            "a possible poison message is about to run alone; it will be dead-lettered after {MAX_UNSETTLED} \
+            "a possible poison message is about to run alone, and will be dead-lettered after {MAX_UNSETTLED} \
              crashes; to dead-letter it sooner, set the environment variable `{POISON_IDS}` to its id (see \
              `docs/poison_messages.md`)"
         ),

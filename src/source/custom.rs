@@ -155,8 +155,8 @@ impl Custom {
 
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
-        "a source wrapper returned a receipt that its `inner_source` did not issue; remove `inner_source` \
-         from the wrapper, and forward `capabilities`, `extend`, `release`, `close` and `clock` instead",
+        "a source wrapper creates its own receipts, so it cannot use `inner_source`; remove that method, and \
+         forward `capabilities`, `extend`, `release`, `close` and `clock` to the wrapped source",
     )
 }
 
@@ -223,9 +223,9 @@ impl MessageSource for Custom {
         if is_default && self.capabilities().partitioned {
             self.partition_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "the source does not implement `set_in_use`, so a rebalance may be delayed, and two \
-                 consumers may handle the same message; if it wraps another source, implement `inner_source` \
-                 (see `docs/writing_a_source.md`)"
+                "two consumers may handle the same message during a rebalance, because your custom source does \
+                 not implement `set_in_use`; implement it, or `inner_source` in a wrapper (see \
+                 `docs/writing_a_source.md`)"
             ));
         }
         may_use

@@ -121,7 +121,7 @@ async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
     let _consumer = bench.consumer(slow_job).max_concurrent(4).start().unwrap();
     bench.clock.advance(secs(120)).await;
     assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (4, 0));
-    assert_eq!(logs.count("moved to the end of the queue"), 1);
+    assert_eq!(logs.count("messages to the end of the queue"), 1);
 }
 
 #[tokio::test]

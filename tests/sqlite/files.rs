@@ -89,9 +89,9 @@ async fn a_read_only_broker_only_reads() {
 async fn child_that_may_not_write() {
     let url = std::env::var("WINDLASS_CHILD").unwrap();
     let publish = async { open(&url).await?.publish("orders", "b").await };
-    assert_fails(publish.await, Refused, "and its directory");
+    assert_fails(publish.await, Refused, "its directory and files");
     let create = async { open(&format!("{url}2")).await?.create_queue("orders").await };
-    assert!(!assert_fails(create.await, Refused, "and its directory").is_transient());
+    assert!(!assert_fails(create.await, Refused, "its directory and files").is_transient());
 }
 
 #[cfg(unix)]

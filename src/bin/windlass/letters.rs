@@ -200,9 +200,8 @@ fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Opti
              another queue; to delete them anyway, select them with `--id`"
         ),
         _ => format!(
-            "skipped {count} dead letters that may belong to another queue; to redrive them, pass \
-             `--include-unknown-origin` or `--id`; if some are still skipped, use `dlq export` and \
-             `publish`"
+            "skipped {count} dead letters that may belong to another queue; to redrive them anyway, pass \
+             `--include-unknown-origin` or `--id`, or use `dlq export` and `publish`"
         ),
     })
 }

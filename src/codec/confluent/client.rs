@@ -281,8 +281,8 @@ impl Client {
         match failure {
             Failure::Certificate(error) => {
                 let text = format!(
-                    "a TLS certificate was rejected; {}check the host in the URL, pass the CA certificate to \
-                     `SchemaRegistry::ca`, or set a `client_certificate` that the registry accepts",
+                    "a TLS certificate was rejected; {}check the host in the URL, `SchemaRegistry::ca` and \
+                     `client_certificate`",
                     trust_store_fix()
                 );
                 self.error(ErrorKind::Disconnected, text).with_source(error)

@@ -163,8 +163,9 @@ fn meaning<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str
     let mut names = outline.names_at(indexes);
     match (names.next(), names.next()) {
         (Some(first), Some(second)) => Err(format!(
-            "the message indexes {indexes:?} can mean `{first}` or `{second}`, depending on the Protobuf \
-             serializer; declare the message type at the top level of the `.proto` file"
+            "cannot tell whether the record is a `{first}` or a `{second}`, because Protobuf serializers use the \
+             message indexes {indexes:?} differently; declare the message type at the top level of the `.proto` \
+             file"
         )),
         (name, _) => Ok(name),
     }

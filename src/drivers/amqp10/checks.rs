@@ -162,8 +162,8 @@ async fn inspect_dead_letters(
              publish to queue \"{name}\"; grant `write` on `amq.default`"
         )),
         _ if options.native_dead_letters => Some(format!(
-            "`native_dead_letters` has no effect, because the queue has no usable `x-dead-letter-exchange` \
-             argument; dead letters still go to queue \"{name}\", so no action is needed"
+            "ignoring `native_dead_letters`, because the queue has no usable `x-dead-letter-exchange` argument; \
+             windlass publishes dead letters to queue \"{name}\" itself, so you can remove that option"
         )),
         _ => None,
     })

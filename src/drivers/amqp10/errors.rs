@@ -17,8 +17,8 @@ pub(super) fn not_opened(error: OpenError) -> Error {
             fail(ErrorKind::Unauthorized).with_message("SASL authentication failed; check the credentials")
         }
         OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
-            "the server did not respond with AMQP 1.0; use `amqps10://` for a TLS port, or `amqp://` with \
-             the `rabbitmq` feature for a broker without AMQP 1.0",
+            "the server did not respond with AMQP 1.0; if this is a TLS port, use `amqps10://`; if the broker \
+             supports only AMQP 0-9-1, use `amqp://` with the `rabbitmq` feature",
         ),
         OpenError::NotImplemented(_) => fail(ErrorKind::Unsupported).with_message(
             "the broker does not offer this authentication mechanism; check the `auth_mechanism` parameter",

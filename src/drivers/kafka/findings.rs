@@ -10,8 +10,8 @@ use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
-const GAPS: &str = "are stalled, because each has about 1,000 unfinished records; look for slow handlers, or \
-    for a warning that retries wait in memory";
+const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
+     handlers, and for earlier warnings about the retry topic";
 const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
     exceeded quota, or a transaction that a producer has left open";
 const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \

@@ -102,8 +102,8 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     if !stored.is_empty() {
         tracing::warn!(
             target: LOG, topic = topic.name, partitions = ?Vec::from_iter(stored.keys()),
-            "partitions without a committed offset will be read from the beginning, because windlass applies \
-             `auto.offset.reset=latest` only to new groups; to skip old records in such partitions, set \
+            "partitions without a committed offset will be read from the beginning despite \
+             `auto.offset.reset=latest`, which applies only to new groups; to skip their old records, set \
              `latest_applies_to=partition`"
         );
     }

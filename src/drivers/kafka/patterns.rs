@@ -48,8 +48,8 @@ impl Patterns {
             Err(error) if inspector.stop.is_cancelled() => return Err(error),
             Err(error) if self.is_first_mention(name) => tracing::warn!(
                 target: LOG, topic = name, error = %Escaped(Chain(&error)),
-                "a topic that matches the pattern is not being consumed yet, because windlass failed to \
-                 check whether it is another group's retry topic; retrying at the next metadata refresh"
+                "a topic that matches the pattern is not being consumed yet, because windlass failed to check \
+                 that it is not a retry topic; retrying at the next metadata refresh"
             ),
             Err(error) => {
                 tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")

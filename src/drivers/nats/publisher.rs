@@ -138,8 +138,8 @@ impl Publisher {
             if !found.is_own() || !found.allow_msg_schedules {
                 return Err(Error::new(ErrorKind::Unsupported, "publish after a delay").with_message(
                     format!(
-                        "stream \"{stream}\" was not set up for delayed messages; use NATS 2.12 or later, \
-                         remove any `max_bytes` from the URL, and create a new queue with `create_queue`"
+                        "stream \"{stream}\" does not allow delayed messages; create a new queue with \
+                         `create_queue` on NATS 2.12 or later, without `max_bytes` in the URL"
                     ),
                 ));
             }

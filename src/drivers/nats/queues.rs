@@ -126,8 +126,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing; create it with `create_queue`; creating it \
-                         automatically failed: {reason}"
+                        "queue \"{queue}\" is missing, and could not be created automatically ({reason}); create \
+                         it with `create_queue`"
                     ))
                 })?
             }

@@ -68,9 +68,9 @@ impl State {
                 target: LOG,
                 stream,
                 error = %Escaped(&error),
-                "messages published to this exclusive queue may be lost silently, because the publisher \
-                 cannot check whether the queue's consumer has crashed; grant the permission shown in the \
-                 `error` field"
+                "messages published to this exclusive queue may be lost if its consumer crashes, because the \
+                 publisher lacks the permission to check on that consumer; grant the permission that the error \
+                 names"
             );
         } else {
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");

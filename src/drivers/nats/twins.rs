@@ -74,9 +74,8 @@ async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -
 
 fn refusal(api: Api<'_>, stream: &str, consumer: &str) -> Error {
     let text = format!(
-        "stream \"{stream}\" with consumer \"{consumer}\" already exists in another JetStream domain, so an \
-         ack here would also delete a message there; choose another queue name, or set `domain` in the URL \
-         to use that stream"
+        "another JetStream domain also has stream \"{stream}\" with consumer \"{consumer}\", so acks would delete \
+         messages in both; choose another queue name, or set `domain` in the URL to use that stream"
     );
     api.error(ErrorKind::Unsupported, text)
 }

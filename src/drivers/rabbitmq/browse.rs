@@ -206,8 +206,8 @@ async fn check_copying(client: &Client) -> Result<()> {
     match client.publish("", &Message::new("")).await {
         Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
         Err(error) if lacks_permission(&error) => {
-            let text = "on this broker version, browsing must republish messages to keep them below the \
-                delivery limit; grant the user the write permission on `amq.default`";
+            let text = "the user lacks the write permission on `amq.default`; grant it, because on this RabbitMQ \
+                 version, windlass republishes browsed messages to keep them below the delivery limit";
             Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
         }
         published => published,

@@ -47,8 +47,9 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "the broker may drop retried or redriven messages when it dead-letters them, because exchange \
-             {exchange:?} has no known binding for routing key {queue:?}; `declare` that binding"
+            "dead letters may be lost, because windlass knows no binding that routes {queue:?} from the \
+             dead-letter exchange {exchange:?}; retried and redriven messages have that routing key, so \
+             `declare` a binding for it"
         )
     }
 }

@@ -56,12 +56,11 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
 
 /// Returns the caveats of both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const ROUTE: &str = "redriven, moved or imported messages become persistent and lose `CC`; their \
-        original exchange, routing key, `user_id` and `cluster_id` are kept in `windlass-*` headers; \
-        usually, no action is needed";
-    const EXPIRATION: &str = "redriven or imported messages can expire only through the queue's \
-        `message-ttl`, because their own `expiration` moves to the `windlass-expiration` header; no action \
-        is needed";
+    const ROUTE: &str = "redriven, moved or imported messages are republished as persistent and without `CC`; \
+         usually no action is needed, because `windlass-*` headers keep their original exchange, routing key, \
+         `user_id` and `cluster_id`";
+    const EXPIRATION: &str = "redriven or imported messages lose their per-message TTL, so only the queue's \
+         `message-ttl` applies to them; the original `expiration` is kept in the `windlass-expiration` header";
     match command {
         Copying::Move => vec![ROUTE],
         Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],

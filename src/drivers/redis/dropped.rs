@@ -24,8 +24,8 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
     if let Some(consumer) = deleted {
         tracing::warn!(
             target: LOG, queue = name, group, consumer,
-            "a windlass consumer was deleted from the group, so a crashed process's pending messages may \
-             never be redelivered; do not run `XGROUP DELCONSUMER` on windlass's consumers (see \
+            "messages that were pending in a crashed process may never be redelivered, because its consumer was \
+             deleted from the group; do not run `XGROUP DELCONSUMER` on windlass's consumers (see \
              `docs/brokers/redis.md`)"
         );
     }

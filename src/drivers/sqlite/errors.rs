@@ -99,8 +99,8 @@ impl Failure {
             }
             Self::NoFile => error(
                 ErrorKind::NotFound,
-                "the database file does not exist; check the path, or create it with `create_queue` and no \
-                 `mode` parameter in the URL",
+                "the database file does not exist; check the path, or create the file with `create_queue` \
+                 (without a `mode` parameter in the URL)",
             ),
             Self::NoSchema => {
                 error(ErrorKind::NotFound, "the database has no queues; create one with `create_queue`")
@@ -132,9 +132,8 @@ impl Failure {
     }
 }
 
-const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of its files \
-                         (including `-wal` and `-shm`) and its directory, or look for `mode=ro` in the URL \
-                         or a low open file limit";
+const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of its directory and \
+     files (including `-wal` and `-shm`), the limit on open files, and that the URL has no `mode=ro`";
 
 const DISK: &str = "a disk I/O error occurred; check the disk's health, free space and quota";
 

@@ -107,7 +107,7 @@ async fn has_messages(queue: &Queue, other: &str) -> Result<bool> {
 pub(super) fn refuse_native_name(operation: &'static str, queue: &str) -> Result<()> {
     let Some(origin) = Name::new(queue).native_origin() else { return Ok(()) };
     let text = format!(
-        "`{queue}` is the SQS name of the dead-letter queue `{}`; specify its main queue, `{origin}`, \
+        "`{queue}` is the dead-letter queue `{}`, but this operation needs its main queue; specify `{origin}` \
          instead",
         dead_letter_queue(&origin)
     );

@@ -240,8 +240,8 @@ impl Import {
 fn advise_resuming(error: Error, number: u64) -> Error {
     let cause = error.message().map(|message| format!("{message}; ")).unwrap_or_default();
     error.with_message(format!(
-        "{cause}all earlier lines were published, unless they were skipped; to resume, set \
-         `Import::start_line` to {number}, which may duplicate some messages from that line on"
+        "{cause}all earlier lines were published or skipped; to resume, set `Import::start_line` to {number} \
+         (this may duplicate a few messages)"
     ))
 }
 

@@ -89,6 +89,6 @@ async fn each_risky_setting_causes_one_warning_when_it_appears() {
     for command in ["CONFIG SET appendonly no", "CLIENT KILL TYPE normal"] {
         run::<()>(&redis, command).await;
     }
-    until("the source has looked", async || logs.count("run `CONFIG SET appendonly yes`") == 1).await;
+    until("the source has looked", async || logs.count("with `CONFIG SET appendonly yes`") == 1).await;
     assert_eq!(logs.count("may evict job locks"), 1, "{}", logs.text());
 }

@@ -135,7 +135,7 @@ async fn a_partition_that_stops_for_its_waiting_retries_says_so() {
     };
     let warned = until("the source warns", async || logs.count(r#"[0] of topic "ro-gaps" are stalled"#) > 0);
     tokio::select! { () = settle => {} () = warned => {} }
-    assert!(logs.text().contains("a warning that retries wait in memory"));
+    assert!(logs.text().contains("earlier warnings about the retry topic"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ use crate::steps::{ack_next, assert_error, assert_works, dead_letter_next, group
 use crate::support::nats::{HubAndLeaf, Nats};
 use crate::support::{Direction, Proxy, receive, until};
 
-const TWIN: &str = "already exists in another JetStream domain";
+const TWIN: &str = "another JetStream domain also has stream";
 
 #[tokio::test]
 async fn a_queue_cannot_have_the_name_of_one_in_another_domain() {

@@ -103,7 +103,7 @@ async fn a_publisher_that_may_not_check_the_owner_of_a_claim_warns_once() {
         assert_eq!(ack_next(&owner).await.body(), "lamp");
     }
     let text = logs.text();
-    assert_eq!(logs.count("exclusive queue may be lost silently"), 1, "{text}");
+    assert_eq!(logs.count("exclusive queue may be lost if its consumer crashes"), 1, "{text}");
     assert!(text.contains("WARN") && text.contains("CONSUMER.INFO.mine"), "{text}");
 }
 

@@ -151,8 +151,7 @@ async fn a_source_names_the_binding_that_keeps_a_retry_which_the_old_version_rej
     let _guard = log_to(logs.clone());
     let warnings = || {
         logs.count(
-            "may drop retried or redriven messages when it dead-letters them, because exchange \"failed\" \
-             has no known binding for routing key \"billing\"",
+            "windlass knows no binding that routes \"billing\" from the dead-letter exchange \"failed\"",
         )
     };
     let topology = Topology::new()

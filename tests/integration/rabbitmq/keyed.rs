@@ -272,7 +272,7 @@ async fn a_consumer_warns_if_its_broker_has_not_created_the_keyed_queue_or_its_p
     let owner = keyed(&node.uri(), "unannounced").await;
     publish(&owner, "unannounced", 1).await;
     let other = windlass::open(&node.uri()).await.unwrap();
-    for (broker, text) in [(&other, "call `create_keyed_queue`"), (&owner, "also counts running messages")] {
+    for (broker, text) in [(&other, "call `create_keyed_queue`"), (&owner, "some workers will stay idle")] {
         let logs = Logs::default();
         let _guard = log_to(logs.clone());
         let consumer =

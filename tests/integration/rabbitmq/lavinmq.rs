@@ -198,7 +198,7 @@ async fn starts_and_stops_warn_about_a_hidden_delivery_limit_and_do_not_use_it_u
     }
     handled.sort();
     assert_eq!(handled, ["0", "1", "2", "3", "4", "5"]);
-    assert!(logs.count("a delivery limit that the source cannot read") > 0, "{}", logs.text());
+    assert!(logs.count("cannot read the queue's delivery limit") > 0, "{}", logs.text());
 }
 
 /// The source must hold a message whose copy is refused.

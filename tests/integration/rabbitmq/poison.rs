@@ -188,7 +188,7 @@ async fn the_copy_of_a_running_message_without_an_id_gets_no_second_worker() {
     assert_eq!(bounded("the handler starts", starts.recv()).await.unwrap(), "hang");
     for round in 0..60 {
         // A cut between the copy and the ack would leave two messages.
-        if logs.count("moved to the end of the queue") == 0 {
+        if logs.count("messages to the end of the queue") == 0 {
             proxy.cut().await;
         }
         let healthy = round.to_string();
@@ -201,5 +201,5 @@ async fn the_copy_of_a_running_message_without_an_id_gets_no_second_worker() {
             }
         }
     }
-    assert_eq!(logs.count("moved to the end of the queue"), 1, "{}", logs.text());
+    assert_eq!(logs.count("messages to the end of the queue"), 1, "{}", logs.text());
 }

@@ -167,5 +167,5 @@ async fn an_idle_consumer_that_may_not_count_warns_and_stops() {
     let consumer = QueueConsumer::new(source, async |_: u32, _: Context| Ok::<_, HandlerError>(()));
     let consumer = consumer.stop_when_idle(Duration::from_millis(50)).start().unwrap();
     assert!(bounded("the consumer stops", consumer.wait()).await.error.is_none());
-    assert_eq!(logs.count("lacks the permission to count the ready messages"), 1, "{}", logs.text());
+    assert_eq!(logs.count("is not allowed to count its messages"), 1, "{}", logs.text());
 }

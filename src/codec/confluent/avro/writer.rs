@@ -194,8 +194,8 @@ impl Writer<'_> {
             }
             (Some(value), _) => return self.value(of, value, out),
             (None, Some(_)) if origin == Origin::Flattened && is_nullable() => {
-                "this field is missing from a struct with `#[serde(flatten)]`, which could mean `null` or \
-                 the schema's default; always serialize the field, without `skip_serializing_if`"
+                "this field is missing, and with `#[serde(flatten)]`, windlass cannot tell whether to write \
+                 `null` or the default; remove `skip_serializing_if` from the field"
             }
             (None, Some(default)) => return Self { is_default: true, ..self }.value(of, default, out),
             (None, None) => {

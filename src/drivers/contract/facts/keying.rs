@@ -47,12 +47,12 @@ impl Keying {
         self.check(OPERATION, queue, max_per_key.unwrap_or(1))?;
         let text = match self {
             Self::Partitions => {
-                "a Kafka topic is always keyed, so it needs no conversion; consume it with or without \
-                 `ordered_by_key`"
+                "a Kafka topic cannot be converted, because it is always keyed; to handle its records in key \
+                 order, use `ordered_by_key` on the consumer"
             }
             Self::Groups => {
-                "an SQS FIFO queue is always keyed; for a plain queue, create a standard queue and move the \
-                 messages there"
+                "an SQS FIFO queue cannot be converted, because it is always keyed; for a plain queue, create a \
+                 standard queue and move the messages there"
             }
             Self::SingleConsumer => {
                 "RabbitMQ cannot convert an existing queue; create a queue with a new name, and transfer the \

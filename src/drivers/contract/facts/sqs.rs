@@ -50,7 +50,8 @@ pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()>
         return check_name(operation, &dead_letter_queue(queue));
     };
     let name = dead_letter_queue(&format!("{origin}{end}"));
-    let text = format!("`{queue}` is the SQS name of a dead-letter queue; refer to it as `{name}`");
+    let text =
+        format!("`{queue}` is a dead-letter queue, which windlass calls `{name}`; use that name instead");
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 

@@ -388,7 +388,7 @@ impl Session<'_> {
             tracing::warn!(
                 target: LOG, group = self.shared.first.group,
                 "not consuming yet, because another group member has the same `group.instance.id`; give each \
-                 process a unique id, or after a crash, wait for the old session to expire"
+                 process a unique id (after a crash, this clears by itself when the old session expires)"
             );
         }
         refusal.with_transient(true)

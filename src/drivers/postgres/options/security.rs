@@ -61,8 +61,8 @@ impl Security {
         match ["sslcrl", "sslcrldir"].into_iter().find(|name| parameters.get(name).is_some()) {
             Some(name) if security.checks_certificate() => Err(parameters.refuse(
                 name,
-                "certificate revocation lists are not supported; remove `sslcrl` and `sslcrldir`, and set \
-                 `sslrootcert` to the server's own certificate",
+                "certificate revocation lists are not supported; remove `sslcrl` and `sslcrldir` (to trust only \
+                 one server, set `sslrootcert` to its own certificate)",
             )),
             _ => Ok(security),
         }

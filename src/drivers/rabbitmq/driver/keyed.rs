@@ -76,8 +76,8 @@ impl RabbitDriver {
         if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
-                "restarting this consumer can reorder messages; call `create_keyed_queue` on this `Broker` \
-                 before you open the source, so that windlass treats the existing queue as keyed"
+                "restarting this consumer can reorder messages, because windlass does not know that the queue is \
+                 keyed; call `create_keyed_queue` on this `Broker` before you open the source"
             ));
         }
     }
@@ -90,9 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "repeated shutdowns can make the broker drop prefetched messages at the queue's delivery \
-                 limit; raise that limit, unless the queue was created by `create_keyed_queue` or `windlass \
-                 create`"
+                "each shutdown counts as a delivery of the prefetched messages, so the broker may eventually drop \
+                 them at the queue's delivery limit; raise that limit (not needed for a queue from \
+                 `create_keyed_queue` or `windlass create`)"
             );
         }
     }
