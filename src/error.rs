@@ -100,8 +100,8 @@ impl fmt::Display for ErrorKind {
             Self::Disconnected => "no connection",
             Self::Refused => "refused by the broker",
             Self::Unroutable => "no such queue",
-            Self::Unconfirmed => "not confirmed, the outcome is unknown",
-            Self::Stale => "the delivery is stale, the message will be delivered again",
+            Self::Unconfirmed => "not confirmed, so the outcome is unknown",
+            Self::Stale => "the delivery is stale, so the message will be redelivered",
             Self::Closed => "closed by this program",
             Self::NotFound => "not found",
             Self::Unauthorized => "login refused",
@@ -271,13 +271,17 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Repr { operation, kind, .. } = *self.0;
-        match &self.0.message {
-            None => write!(f, "{operation}: {kind}")?,
-            Some(message) if kind.is_implied_by_message() => write!(f, "{operation}: {message}")?,
-            Some(message) => write!(f, "{operation}: {kind}: {message}")?,
+/// The parts of the text.
+impl Error {
+    /// Writes what [`Chain`] prints after the operation and the kind.
+    pub(crate) fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_explanation(f)?;
+        write_causes(self, f)
+    }
+
+    fn write_explanation(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(message) = &self.0.message {
+            write!(f, ": {message}")?;
         }
         for (index, (key, value)) in self.0.context.iter().enumerate() {
             write!(f, "{}{key} {value}", if index == 0 { " (" } else { ", " })?;
@@ -286,6 +290,16 @@ impl fmt::Display for Error {
             f.write_str(")")?;
         }
         Ok(())
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.operation)?;
+        if self.0.message.is_none() || !self.0.kind.is_implied_by_message() {
+            write!(f, ": {}", self.0.kind)?;
+        }
+        self.write_explanation(f)
     }
 }
 
@@ -307,18 +321,21 @@ pub struct Chain<'a>(pub &'a (dyn StdError + 'static));
 
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut previous, mut next) = (self.0.to_string(), self.0.source());
-        f.write_str(&previous)?;
-        while let Some(error) = next {
-            let text = error.to_string();
-            if !previous.contains(&text) {
-                write!(f, ": {text}")?;
-                previous = text;
-            }
-            next = error.source();
-        }
-        Ok(())
+        write!(f, "{}", self.0)?;
+        write_causes(self.0, f)
     }
+}
+
+fn write_causes(error: &dyn StdError, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let mut previous = error.to_string();
+    for cause in successors(error.source(), |&cause| cause.source()) {
+        let text = cause.to_string();
+        if !previous.contains(&text) {
+            write!(f, ": {text}")?;
+            previous = text;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -81,8 +81,8 @@ impl Broker {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 vec![format!(
-                    "redriven or moved messages might expire, so start the consumers of queue \"{queue}\" \
-                     first; failed to check whether the queue has a TTL: {}",
+                    "failed to check whether queue \"{queue}\" has a TTL; if it has one, start its consumers \
+                     before you redrive or move messages, or they may expire (cause: {})",
                     Chain(&error)
                 )]
             }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::error::{Chain, Error};
+use crate::error::{Chain, Error, ErrorKind};
 
 /// A change of a connection. A broker can have several connections, and each reports its own events.
 #[derive(Debug, Clone)]
@@ -53,9 +53,29 @@ impl fmt::Display for ConnectionEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connected { host } => write!(f, "connected to {host}"),
+            Self::Lost { error } if error.kind() == ErrorKind::Disconnected => {
+                // Its operation and its kind would only say this again.
+                f.write_str("lost the connection")?;
+                error.write_details(f)
+            }
             Self::Lost { error } => write!(f, "lost the connection: {}", Chain(error)),
             Self::Blocked { reason } => write!(f, "the broker has blocked publishing: {reason}"),
             Self::Unblocked => f.write_str("the broker has unblocked publishing"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::{ConnectionEvent, Error, ErrorKind};
+
+    #[test]
+    fn a_lost_connection_is_named_once() {
+        let error = Error::new(ErrorKind::Disconnected, "connection");
+        assert_eq!(ConnectionEvent::lost(error.clone()).to_string(), "lost the connection");
+        let reset = ConnectionEvent::lost(error.with_source(io::Error::other("reset by peer")));
+        assert_eq!(reset.to_string(), "lost the connection: reset by peer");
     }
 }

@@ -150,8 +150,8 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "some workers will stay idle, because `max_prefetch` is below the {:?} messages that they can \
-                 handle at once; raise it to several times that number in all replicas",
+                "some workers will stay idle, because `max_prefetch` is lower than the number of messages that \
+                 they can handle at once ({:?}); set it several times higher on every replica",
                 rules.concurrency * rules.batch_size
             );
         }

@@ -147,8 +147,8 @@ impl<R: Registry> Heartbeat<R> {
         }
         let ownership = self.current().ownership;
         if !self.extend(ownership.operation(), registry.acquire(&ownership)).await.map_err(transient)? {
-            let text = "this consumer lost its exclusive queue, and the name now belongs to another queue; \
-                        the consumer will resume once that queue is deleted";
+            let text = "this consumer lost its exclusive queue, and a new queue has been created with the same \
+                 name; the consumer will resume automatically once the new queue is deleted";
             let error = Error::new(ErrorKind::AlreadyClaimed, "receive").with_message(text);
             return Err(transient(error.with_context("queue", &ownership.queue)));
         }

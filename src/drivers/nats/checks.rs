@@ -226,8 +226,8 @@ pub(super) fn warn_of_stream(
     if stream.sealed && is_own {
         warn(
             "seal",
-            "is sealed, so it does not accept new messages; when the stream is empty, delete its queue and \
-             create it again",
+            "is sealed, so it does not accept new messages; once it is empty, recreate the queue with \
+             `windlass delete` and `windlass create`",
         );
     }
     if is_own && stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
@@ -287,8 +287,8 @@ pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findi
     let faults = [
         (
             stream.sealed,
-            "is sealed, so it does not accept new messages; when the stream is empty, delete its queue and \
-             create it again",
+            "is sealed, so it does not accept new messages; once it is empty, recreate the queue with \
+             `windlass delete` and `windlass create`",
         ),
         (stream.max_age > 0, "deletes old messages even if they have not been handled; remove its `max_age`"),
         (stream.num_replicas < origin.num_replicas, &replicas),

@@ -47,9 +47,8 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "dead letters may be lost, because windlass knows no binding that routes {queue:?} from the \
-             dead-letter exchange {exchange:?}; retried and redriven messages have that routing key, so \
-             `declare` a binding for it"
+            "dead letters may be lost, because the dead-letter exchange {exchange:?} has no known binding for the \
+             routing key {queue:?}; retried and redriven messages have that key, so `declare` a binding for it"
         )
     }
 }

@@ -30,10 +30,9 @@ pub(super) type Fetched = (u32, bool, Bytes, Vec<Bytes>, Option<Reported>);
 
 /// Names the further access rules of a keyed queue. A server may not say which command a script was denied.
 pub(super) fn explain(error: Error) -> Error {
-    match is_denial(&error) {
-        true => error.with_context("keyed queues also need", "+hdel +hget +hset +zrange +zrangebylex"),
-        false => error,
-    }
+    let Some(denial) = error.message().filter(|_| is_denial(&error)) else { return error };
+    let text = format!("{denial}; keyed queues also need `+hdel +hget +hset +zrange +zrangebylex`");
+    error.with_message(text)
 }
 
 impl Queue {

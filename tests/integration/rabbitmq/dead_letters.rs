@@ -149,11 +149,7 @@ async fn a_source_names_the_binding_that_keeps_a_retry_which_the_old_version_rej
     let broker = windlass::open(&format!("{uri}?publish_timeout_ms=60000")).await.unwrap();
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
-    let warnings = || {
-        logs.count(
-            "windlass knows no binding that routes \"billing\" from the dead-letter exchange \"failed\"",
-        )
-    };
+    let warnings = || logs.count("exchange \"failed\" has no known binding for the routing key \"billing\"");
     let topology = Topology::new()
         .exchange(ExchangeSpec::direct("shop"))
         .exchange(ExchangeSpec::direct("failed"))
