@@ -101,7 +101,7 @@ impl fmt::Display for ErrorKind {
             Self::Refused => "refused by the broker",
             Self::Unroutable => "no such queue",
             Self::Unconfirmed => "not confirmed, so the outcome is unknown",
-            Self::Stale => "the delivery is stale, so the message will be redelivered",
+            Self::Stale => "the delivery is stale, so the message may be redelivered",
             Self::Closed => "closed by this program",
             Self::NotFound => "not found",
             Self::Unauthorized => "login refused",

@@ -84,7 +84,7 @@ use crate::error::BoxError;
     label = "not a handler",
     note = "a handler is an `async fn(payload: T, context: Context) -> Result<O, E>`",
     note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`",
-    note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`; the pool must be `Clone`",
+    note = "to give the handler state, such as a pool, make it the first parameter, and pass `WithState::new(pool, function)`; the pool must be `Clone`",
     note = "a handler must not hold a value that is not `Send` across an `.await`"
 )]
 pub trait Handler<T>: Send + Sync + 'static {

@@ -110,7 +110,8 @@ impl<'a> Survey<'a> {
         if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
             let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
             self.conflicts.push(format!(
-                "{name} already exists with {difference}, and was left unchanged; `Admin::apply` can {steps}"
+                "{name} already exists with {difference}, and was left unchanged; `Admin::apply` would make these \
+                 changes: {steps}"
             ));
         }
         Ok(())

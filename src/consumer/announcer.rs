@@ -21,7 +21,8 @@ use crate::warnings::{WarningLimit, limited_warn};
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
-const REPLACE_RULE: &str = "to turn this off, use `RetryPolicy::for_up_to` or `circuit_breaker(None)`";
+const REPLACE_RULE: &str =
+    "to turn off outage detection, use `RetryPolicy::for_up_to` or `circuit_breaker(None)`";
 
 pub(super) struct Announcer<'a> {
     control: &'a Control,
@@ -107,8 +108,8 @@ impl Announcer<'_> {
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
                     "a route is throttled, because its messages keep failing (suspected outage); fix the error, \
-                     and full speed will resume by itself (see `docs/outages.md`, also for \
-                     `RetryPolicy::for_up_to` and `circuit_breaker`)"
+                     and full speed will resume by itself (to change this behaviour, see \
+                     `RetryPolicy::for_up_to` and `circuit_breaker` in `docs/outages.md`)"
                 );
                 self.hint_at_outage(error);
             }
@@ -227,14 +228,15 @@ impl Announcer<'_> {
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
                 "20 messages failed in a row (suspected outage); fix the error, and full speed will resume by \
-                 itself (see `docs/outages.md`, also for `RetryPolicy::for_up_to` and `circuit_breaker`)"
+                 itself (to change this behaviour, see `RetryPolicy::for_up_to` and `circuit_breaker` in \
+                 `docs/outages.md`)"
                     .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
                 format!(
-                    "{}; full speed will resume after that message, whose id is logged when it starts (see \
-                     `docs/poison_messages.md`)",
+                    "{}; full speed will resume once that message has been handled, and its id is logged just \
+                     before the handler call (see `docs/poison_messages.md`)",
                     reason.explanation()
                 )
             }

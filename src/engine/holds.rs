@@ -42,8 +42,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
-                "the broker refused a retry, so retries are waiting in this process's memory, and no message is \
-                 lost; fix the error, which is often a missing permission (see `docs/existing_queues.md`)"
+                "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
+                 (no message is lost); fix the cause, which is often a missing permission (see \
+                 `docs/existing_queues.md`)"
             );
         }
         self.driver.set_in_use(&claim.token, false);

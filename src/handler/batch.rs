@@ -25,7 +25,7 @@ use crate::message::Message;
     label = "not a handler of batches",
     note = "such a handler is an `async fn(payloads: Vec<T>, context: BatchContext) -> Result<(), E>`, or returns a `Vec` of results",
     note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`",
-    note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`"
+    note = "to give the handler state, such as a pool, make it the first parameter, and pass `WithState::new(pool, function)`"
 )]
 pub trait BatchHandler<T>: Send + Sync + 'static {
     /// Handles at least one payload. A shutdown or a time limit can drop this future before it ends.

@@ -41,7 +41,7 @@ impl<T: 'static, C: Codec<T>> DecodeAsync<T> for C {
 
 impl<T: 'static> Decoder<T> {
     pub(crate) fn new(codec: impl Codec<T>) -> Self {
-        let fix = "to handle more kinds than the typed queue's own, use a `Router`";
+        let fix = "this typed queue accepts only one kind, so use a `Router` to handle others";
         let only = codec.queue_kind().map(|kind| Arc::new(OnlyKind { kind, others: UnknownKinds::new(fix) }));
         Self::Waiting(Arc::new(codec), only)
     }

@@ -12,7 +12,7 @@ use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a handler for a route of this router",
     label = "not a handler for this route",
-    note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, and can have the state first",
+    note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, optionally with the router's state as its first parameter",
     note = "the state of this router is `{S}`; set it with `with_state` before the route",
     note = "with a typed queue or a codec, `T` must be its payload",
     note = "all routes of a router have the same `O`",

@@ -153,7 +153,7 @@ impl SourceOptions {
             return Ok(());
         };
         Err(Error::new(ErrorKind::Unsupported, "open")
-            .with_message(format!("remove the option `{name}` from the source options")))
+            .with_message(format!("the source option `{name}` cannot be used here; remove the option")))
     }
 
     /// Returns the chosen dead-letter queue, or else `<queue>.dlq`. The result is `queue` for a dead-letter queue.

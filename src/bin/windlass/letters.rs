@@ -196,8 +196,8 @@ fn report(summary: &Summary, done: &str) -> Output {
 fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Option<String> {
     (*count > 0).then(|| match done {
         "deleted" => format!(
-            "skipped {count} dead letters whose original queue is unknown, because they may belong to \
-             another queue; to delete them anyway, select them with `--id`"
+            "skipped {count} dead letters that may belong to another queue (their original queue is unknown); to \
+             delete them anyway, select them with `--id`"
         ),
         _ => format!(
             "skipped {count} dead letters that may belong to another queue; to redrive them anyway, pass \

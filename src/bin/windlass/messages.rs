@@ -224,8 +224,8 @@ fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
     let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
     let delayed = (counts.delayed != Some(0)).then(|| {
         format!(
-            "{} with a delay would not be moved (in a keyed queue, nor would later messages with the same \
-             keys); run the move again after the delays have ended",
+            "{} with a delay would not be moved; in a keyed queue, later messages with the same keys would stay \
+             behind too; run the move again after the delays have ended",
             terminal::messages(counts.delayed())
         )
     });

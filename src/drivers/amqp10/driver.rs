@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::connection::{LOG, from_queue};
 use super::description::arguments_for;
-use super::errors::{ALARM, in_alarm};
+use super::errors::in_alarm;
 use super::exclusive::{self, Exclusive, Retry, WaitQueues};
 use super::link::{Link, Token};
 use super::management::Management;
@@ -135,9 +135,9 @@ impl Settling<'_> {
             Some(false) => "only quorum queues can delay messages over AMQP 1.0; use a quorum queue, or \
                 connect with `amqp://`"
                 .to_owned(),
-            None => format!(
-                "cannot schedule a delayed retry while the broker has an alarm ({ALARM}); free up memory or \
-                 disk space on the broker"
+            None => String::from(
+                "cannot schedule a delayed retry during a memory or disk alarm; free up memory or disk space on \
+                 the broker",
             ),
         };
         Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))

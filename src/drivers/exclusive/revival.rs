@@ -38,7 +38,7 @@ pub(crate) fn warn_of_revival(ownership: &Ownership) {
     tracing::warn!(
         target: LOG,
         queue = ownership.name(),
-        "this consumer may have missed messages while the lease on its exclusive queue was expired; the \
-         lease is now restored; to survive longer stalls, raise `lease_ms`"
+        "this consumer may have missed messages, because the lease on its exclusive queue expired before it was \
+         renewed; the lease is now restored; to tolerate longer stalls, raise `lease_ms`"
     );
 }

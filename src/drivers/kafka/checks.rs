@@ -212,8 +212,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,
-            "some retries will never run, because they are in the retry topic from before `topic_prefix` was set; \
-             run one consumer without `topic_prefix` until that topic is drained"
+            "some retries will never run, because they are still in the retry topic that was used before \
+             `topic_prefix` was set; run one consumer without `topic_prefix` until that topic is drained"
         ),
         Err(error) => {
             tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot count earlier retries")

@@ -301,8 +301,8 @@ impl Session<'_> {
             return Ok(());
         }
         let text = format!(
-            "a record batch arrived corrupt, but was intact when read again: {}; check the network \
-             connection to the brokers",
+            "a record batch arrived corrupt ({}), but was intact when read again; check the network connection to \
+             the brokers",
             batch.reason
         );
         Err(Error::new(ErrorKind::Other, "receive").with_message(text))

@@ -99,8 +99,8 @@ fn describe_corruption(
     Corruption { batch, .. }: &Corruption,
 ) -> Option<String> {
     Some(format!(
-        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch is corrupt; \
-         make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`): {}",
+        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch is corrupt: {}; \
+         make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`)",
         topic.name, batch.offset, batch.reason
     ))
 }

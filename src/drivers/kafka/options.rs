@@ -487,7 +487,7 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
             Err(KafkaError::ClientConfig(RDKafkaConfRes::RD_KAFKA_CONF_INVALID, ..)) => {
                 return Err(wrong_value(
                     &name,
-                    "one that this build of librdkafka accepts; see librdkafka's CONFIGURATION.md",
+                    "a value that this build of librdkafka accepts; see librdkafka's CONFIGURATION.md",
                 ));
             }
             Err(_) => continue, // refused below

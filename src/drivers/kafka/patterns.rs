@@ -49,7 +49,7 @@ impl Patterns {
             Err(error) if self.is_first_mention(name) => tracing::warn!(
                 target: LOG, topic = name, error = %Escaped(Chain(&error)),
                 "a topic that matches the pattern is not being consumed yet, because windlass failed to check \
-                 that it is not a retry topic; retrying at the next metadata refresh"
+                 whether it is a retry topic; retrying at the next metadata refresh"
             ),
             Err(error) => {
                 tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")

@@ -181,9 +181,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     };
     let name = &stream.name;
     let fault = if !stream.is_own() || stream.is_claim() {
-        "was not created by `create_queue`; choose another queue for that, and create it with \
-         `create_queue`"
-            .into()
+        "was not created by `create_queue`; choose another queue, and create it with `create_queue`".into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
         format!(
             "is stored in memory, and loses its messages when the server stops; once it is empty, delete queue \
@@ -192,7 +190,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     } else if let Some(fault) = fault_of_limits(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
-        format!("would reject the largest of them; raise its `max_msg_size` to {}", size(origin))
+        format!("would reject the largest messages; raise its `max_msg_size` to {}", size(origin))
     } else {
         return Ok(());
     };

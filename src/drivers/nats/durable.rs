@@ -152,8 +152,9 @@ impl Durable {
 
     /// Returns an error unless the consumer is known to deliver bodies. Fetching then stops until it has been read.
     pub(super) async fn check_bodies(&self, session: &Arc<Session>) -> Result<()> {
-        let text = "messages are arriving without bodies; turn off `headers_only` on the JetStream consumer, \
-            and allow the user to publish to `$JS.API.CONSUMER.INFO.<stream>.*`";
+        let text = "messages are arriving without bodies, and windlass cannot read the JetStream consumer's \
+             settings to find out why; turn off `headers_only` if it is set, and allow the user to publish to \
+             `$JS.API.CONSUMER.INFO.<stream>.*`";
         let unknown = Error::new(ErrorKind::Unsupported, "receive").with_message(text);
         match self.read_briefly(session, "receive").await {
             Ok(Some(found)) if found.config.headers_only => checks::may_fetch(&found, self.is_own),

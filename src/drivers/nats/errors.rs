@@ -65,8 +65,9 @@ pub(super) fn no_responders(operation: &'static str) -> Error {
 
 /// Returns the error for a JetStream that cannot serve a call yet, and has done nothing.
 pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error {
-    let cause =
-        Refusal { code: 503, err_code: Refusal::UNAVAILABLE, description: "JetStream is not ready".into() };
+    let text: String = text.into();
+    // The cause only carries the code. `Chain` omits it, because it repeats the text.
+    let cause = Refusal { code: 503, err_code: Refusal::UNAVAILABLE, description: text.clone() };
     Error::new(ErrorKind::Refused, operation).with_message(text).with_source(cause)
 }
 

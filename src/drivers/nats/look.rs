@@ -66,8 +66,8 @@ impl Lookout {
                 findings.warn(
                     "settings",
                     format!(
-                        "failed to check the stream and consumer settings, but messages are still being \
-                         consumed; retrying later: {}",
+                        "failed to check the stream and consumer settings (messages are still being consumed, and \
+                         the check will be retried): {}",
                         Chain(&error)
                     ),
                 );
@@ -151,7 +151,7 @@ impl Lookout {
         if is_short() && std::mem::replace(&mut *lock(&self.tried_lease), wanted) != wanted {
             match set_lease(Api { session, operation: "raise lease" }, &durable.stream, wanted).await {
                 Ok(()) => durable.refresh(session, "raise lease").await,
-                Err(error) => reason = format!("; setting it automatically failed: {}", Chain(&error)),
+                Err(error) => reason = format!("; windlass tried to do so, but failed: {}", Chain(&error)),
             }
         }
         if is_short() {
@@ -159,9 +159,9 @@ impl Lookout {
             let (short, full) =
                 (durable.known().config.lease(), receiver.main.durable.known().config.lease());
             let text = format!(
-                "the lease is only {short:?} instead of {full:?}, because the consumer for redriven messages \
-                 has a shorter `ack_wait`; set it to {full:?} on consumer \"{name}\" of stream \
-                 \"{stream}\"{reason}"
+                "the lease is only {short:?} instead of {full:?}, because consumer \"{name}\" of stream \
+                 \"{stream}\", which delivers redriven messages, has a shorter `ack_wait`; raise its `ack_wait` \
+                 to {full:?}{reason}"
             );
             findings.warn("redrive lease", text);
         }

@@ -66,7 +66,8 @@ impl Queue {
             let text = error.message().unwrap_or_default().to_owned();
             match is_dead_letter_queue(queue) && !queue.contains('@') {
                 true => error.with_message(format!(
-                    "{text}; for another application's stream, set the `group` option to the consumer's name"
+                    "{text}; if the dead letters come from another application's stream, set the `group` option \
+                     to the name of the JetStream consumer that reads that stream"
                 )),
                 false => error,
             }
@@ -126,8 +127,8 @@ impl Queue {
                 created.map_err(|error| {
                     let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
                     error.with_message(format!(
-                        "queue \"{queue}\" is missing, and could not be created automatically ({reason}); create \
-                         it with `create_queue`"
+                        "queue \"{queue}\" is missing, and could not be created automatically: {reason}; to \
+                         create it yourself, use `create_queue`"
                     ))
                 })?
             }

@@ -75,7 +75,8 @@ async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -
 fn refusal(api: Api<'_>, stream: &str, consumer: &str) -> Error {
     let text = format!(
         "another JetStream domain also has stream \"{stream}\" with consumer \"{consumer}\", so acks would delete \
-         messages in both; choose another queue name, or set `domain` in the URL to use that stream"
+         messages in both streams; choose another queue name, or set `domain` in the URL to use the other \
+         domain's stream"
     );
     api.error(ErrorKind::Unsupported, text)
 }

@@ -32,13 +32,13 @@ pub(super) fn until<F: Future + Unpin>(end: Instant, mut work: F) -> impl Future
 
 pub(super) fn not_answered() -> Error {
     Error::new(ErrorKind::Unconfirmed, "publish").with_message(
-        "timed out waiting for the broker to confirm the message; it may have been stored, so publishing it \
-         again can create a duplicate",
+        "timed out waiting for the broker; the message may have been stored, so publishing it again can create a \
+         duplicate",
     )
 }
 
 pub(super) fn not_sent() -> Error {
-    let text = "the message was not sent before the timeout, so it is safe to publish it again; the broker \
-                is not responding, or is not accepting messages";
+    let text = "the message was not sent before the timeout, because the broker is not responding or not \
+         accepting messages; it is safe to publish the message again";
     Error::new(ErrorKind::Disconnected, "publish").with_message(text)
 }

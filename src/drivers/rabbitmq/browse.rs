@@ -206,8 +206,9 @@ async fn check_copying(client: &Client) -> Result<()> {
     match client.publish("", &Message::new("")).await {
         Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
         Err(error) if lacks_permission(&error) => {
-            let text = "the user lacks the write permission on `amq.default`; grant it, because on this RabbitMQ \
-                 version, windlass republishes browsed messages to keep them below the delivery limit";
+            let text = "the user lacks the write permission that browsing needs on this RabbitMQ version, where \
+                 windlass republishes browsed messages to keep them below the delivery limit; grant `write` on \
+                 `amq.default`";
             Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
         }
         published => published,

@@ -185,7 +185,7 @@ impl Config {
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
-        let number = || value.parse().map_err(|_| invalid("must be a whole number"));
+        let number = || value.parse().map_err(|_| invalid("the value must be a whole number"));
         match name {
             "HOST" | "HOSTS" => self.hosts = value.split(',').map(|host| host.trim().to_owned()).collect(),
             // Other values belong to other programs.
@@ -201,7 +201,7 @@ impl Config {
             "NAME" => value.clone_into(&mut self.name),
             "HEARTBEAT_SECONDS" => {
                 self.heartbeat_seconds =
-                    value.parse().map_err(|_| invalid("must be a number up to 65535"))?;
+                    value.parse().map_err(|_| invalid("the value must be a number up to 65535"))?;
             }
             "CONNECT_TIMEOUT_MS" => self.connect_timeout_ms = number()?,
             "PUBLISH_TIMEOUT_MS" => self.publish_timeout_ms = number()?,

@@ -379,8 +379,8 @@ impl Subscription {
         self.limit_warning.call_once(|| {
             tracing::warn!(
                 target: LOG, queue = self.queue,
-                "windlass cannot read the queue's delivery limit; make sure that it is above 5, or a few crashes \
-                 could make the broker drop healthy messages (see `docs/brokers/rabbitmq.md`)"
+                "windlass cannot read the queue's delivery limit; if the limit is low, a few crashes can make the \
+                 broker drop healthy messages, so make sure that it is above 5 (see `docs/brokers/rabbitmq.md`)"
             )
         });
     }

@@ -129,10 +129,11 @@ impl Drop for Link {
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
         } else if self.silence.is_cancelled() {
-            self.watch.lose(closed().with_message(
-                "closed this connection, because the server stopped \
-                                                   responding on another connection",
-            ));
+            self.watch.lose(
+                closed().with_message(
+                    "closed by windlass, because another connection to the same server timed out",
+                ),
+            );
         } else {
             self.watch.end();
         }

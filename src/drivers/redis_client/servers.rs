@@ -131,7 +131,7 @@ impl Servers {
         opened.await.map_err(|error| {
             let details = error.message().map(|text| format!(": {text}")).unwrap_or_default();
             error.with_message(format!(
-                "cannot use the primary {primary} that this Sentinel reported{details}"
+                "this Sentinel reported {primary} as the primary, but connecting to it failed{details}"
             ))
         })
     }

@@ -59,7 +59,7 @@ fn risk_of_mount(mounts: &str, path: &Path) -> Option<&'static str> {
         mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len())?;
     if path == Path::new(&place) {
         return Some(
-            "the latest messages will be lost with the container, because only the database file is mounted, \
+            "the latest messages will be lost when the container is removed, because the database file is mounted \
              without its `-wal` file; mount the directory instead",
         );
     }

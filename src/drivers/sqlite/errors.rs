@@ -132,8 +132,9 @@ impl Failure {
     }
 }
 
-const READ_ONLY: &str = "cannot open or write to the database; check the write permissions of its directory and \
-     files (including `-wal` and `-shm`), the limit on open files, and that the URL has no `mode=ro`";
+const READ_ONLY: &str = "cannot open or write to the database; check that its directory and files (including \
+     `-wal` and `-shm`) are writable, that the URL does not set `mode=ro`, and that the process has not reached \
+     its open file limit";
 
 const DISK: &str = "a disk I/O error occurred; check the disk's health, free space and quota";
 

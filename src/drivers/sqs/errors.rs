@@ -42,8 +42,9 @@ where
     let mut causes = successors(error.source(), |&cause| cause.source());
     if let Some(cause) = causes.find(|cause| cause.is::<CredentialsError>()) {
         let cause = without_identity(&Chain(cause).to_string());
-        let text =
-            format!("cannot load AWS credentials: {cause}; configure them as you would for the AWS CLI");
+        let text = format!(
+            "cannot load AWS credentials; configure them as you would for the AWS CLI (cause: {cause})"
+        );
         return Error::new(ErrorKind::Unauthorized, operation).with_message(text).with_transient(true);
     }
     let kind = match &error {

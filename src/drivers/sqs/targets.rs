@@ -84,8 +84,8 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading dead letters only from `{default}`, although the redrive policy uses `{target}`; to read \
-         that queue instead, set the `dead_letter_queue` option to `{target}`",
+        "reading dead letters only from `{default}`, because it has messages; to read the redrive policy's \
+         dead-letter queue instead, set the `dead_letter_queue` option to `{target}`",
         default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)
@@ -107,8 +107,8 @@ async fn has_messages(queue: &Queue, other: &str) -> Result<bool> {
 pub(super) fn refuse_native_name(operation: &'static str, queue: &str) -> Result<()> {
     let Some(origin) = Name::new(queue).native_origin() else { return Ok(()) };
     let text = format!(
-        "`{queue}` is the dead-letter queue `{}`, but this operation needs its main queue; specify `{origin}` \
-         instead",
+        "`{queue}` is a dead-letter queue (windlass calls it `{}`), but this operation needs the main queue; \
+         specify `{origin}` instead",
         dead_letter_queue(&origin)
     );
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))

@@ -42,8 +42,8 @@ impl DeadLetters {
         // A queue with the name of the topic has never had this message.
         if message.headers().get(DeadLetter::TOPIC).is_some() {
             return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
-                "dead letters from the topic \"{queue}\" cannot be redriven; export or purge them instead \
-                 (they have the header `{}`)",
+                "dead letters from the topic \"{queue}\" (marked with the header `{}`) cannot be redriven; export \
+                 or purge them instead",
                 DeadLetter::TOPIC
             )));
         }

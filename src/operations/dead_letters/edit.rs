@@ -59,7 +59,8 @@ impl Edit {
                 .or_else(|| encoding_fault(body))
                 .filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
             {
-                let text = format!("the new body must be valid JSON, like the original: {fault}");
+                let text =
+                    format!("the original body is JSON, so the new body must be valid JSON too: {fault}");
                 return Err(Error::new(ErrorKind::Invalid, "edit").with_message(text));
             }
             message = without_labels(message).with_body(body.clone());
@@ -77,7 +78,7 @@ impl Edit {
 
 /// The check of the syntax skips the content of strings, which a consumer would refuse.
 fn encoding_fault(body: &[u8]) -> Option<String> {
-    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "the new body is not UTF-8".to_owned())
+    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "it is not UTF-8".to_owned())
 }
 
 #[cfg(feature = "json")]

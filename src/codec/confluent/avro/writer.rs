@@ -267,7 +267,7 @@ fn is_plain_number(of: &Type) -> bool {
 
 fn ambiguity(value: &Value, first: &Type, second: &Type) -> Mismatch {
     Mismatch::ambiguous(format_args!(
-        "{} fits both {} and {}; to choose one, wrap the value in an enum variant with that name, such as \
+        "{} fits both {} and {}; to choose one, wrap the value in an enum variant named after that type, such as \
          `#[serde(rename = \"{}\")]`",
         value.describe(),
         first.describe(),

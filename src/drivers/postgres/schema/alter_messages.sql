@@ -28,7 +28,7 @@ BEGIN
             CREATE INDEX messages_turn ON windlass.messages
             (queue, message_key, turn, (CASE turn WHEN 2 THEN due_at END), number) WHERE message_key IS NOT NULL;
         ELSE
-            RAISE NOTICE 'keyed queues need a further index; run `windlass migrate`, which builds it without a lock';
+            RAISE NOTICE 'keyed queues need an additional index; run `windlass migrate` to build it without blocking writes';
         END IF;
     END IF;
 END;

@@ -27,8 +27,8 @@ BEGIN
                 EXIT WHEN holders IS NULL;
                 IF clock_timestamp() > deadline THEN
                     RAISE lock_not_available USING MESSAGE = format(
-                        'open transactions (process %s) use the tables of windlass for more than %s ms; migrate again when '
-                        'they have ended, or with a longer `--lock-wait`', processes, wait_millis
+                        'open transactions (process %s) have been using the windlass tables for more than %s ms; '
+                        'migrate again after they end, or raise `--lock-wait`', processes, wait_millis
                     );
                 END IF;
                 PERFORM pg_sleep(0.05);
@@ -67,7 +67,8 @@ BEGIN
             EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
                 IF try = 6 THEN
                     RAISE lock_not_available USING MESSAGE =
-                        'the tables of windlass are never free; migrate again with a longer `--lock-wait`, or pause the consumers';
+                        'failed to lock the windlass tables, because they are constantly in use; '
+                        'migrate again with a longer `--lock-wait`, or pause the consumers first';
                 END IF;
                 PERFORM pg_sleep(0.2);
             END;

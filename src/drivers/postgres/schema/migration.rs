@@ -66,8 +66,8 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
     built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
         let cause = error.message().map(|text| format!(": {text}")).unwrap_or_default();
         error.with_message(format!(
-            "failed to build the index for keyed queues{cause}; other queues work without that index, so \
-             you can migrate again later"
+            "failed to build the index for keyed queues (other queues work without it, so you can migrate again \
+             later){cause}"
         ))
     })?;
     let has_changed = !matches!(found, Found::Current(_));

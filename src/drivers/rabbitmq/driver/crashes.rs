@@ -153,9 +153,9 @@ impl RabbitDriver {
                 state.suspects_left = Some(SUSPECTS_WITHOUT_MARKER);
                 tracing::warn!(
                     target: LOG, queue = self.queue, marker = Marker::name(&self.queue), error = %Escaped(Chain(&error)),
-                    "up to {SUSPECTS_WITHOUT_MARKER} redelivered messages may be delayed or reordered, \
-                     because windlass failed to set up its queue for crash detection; grant the user the \
-                     configure and read permissions on `*.wait.redelivered`"
+                    "up to {SUSPECTS_WITHOUT_MARKER} redelivered messages may be delayed or reordered, because \
+                     windlass failed to set up the queue that it uses for crash detection; if access was \
+                     refused, grant the user the configure and read permissions on `*.wait.redelivered`"
                 );
             }
         }

@@ -90,9 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "each shutdown counts as a delivery of the prefetched messages, so the broker may eventually drop \
-                 them at the queue's delivery limit; raise that limit (not needed for a queue from \
-                 `create_keyed_queue` or `windlass create`)"
+                "the broker may eventually drop prefetched messages, because each shutdown counts toward the \
+                 queue's delivery limit; raise that limit, unless the queue was created by `create_keyed_queue` \
+                 or `windlass create`"
             );
         }
     }
