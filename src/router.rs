@@ -302,9 +302,9 @@ impl<S, O> Router<S, O> {
         if context.lacks_routes() {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 queue = context.sighting().queue,
-                "the router is wrapped in another handler, so the consumer cannot detect outages per route, \
-                 and may dead-letter all messages of a failing route; implement `Handler::inner_handler` for \
-                 the wrapper"
+                "if one route's dependency goes down, all of that route's messages may be dead-lettered, because \
+                 another handler wraps the router and hides its routes from the consumer; implement \
+                 `Handler::inner_handler` for the wrapper"
             ));
         }
         let message = context.message();

@@ -68,13 +68,19 @@ impl Threatened {
 
     fn consequence(&self, hazard: &Hazard) -> &'static str {
         match (hazard.limit, self.dead_letters.contains(hazard), self.waits.contains(hazard)) {
-            (Limit::Deliveries, ..) => "drop messages after that many crashes or restarts",
+            (Limit::Deliveries, ..) => {
+                "drop messages after that many redeliveries, such as those from consumer \
+                 crashes and restarts"
+            }
             (Limit::Expires, false, false) => "delete the queue with its messages if it has no consumer",
             (Limit::Expires, true, true) => {
                 "delete the dead-letter queue and the wait queues with their messages"
             }
             (Limit::Expires, true, false) => "delete the dead-letter queue with its messages",
-            (Limit::Expires, false, true) => "delete the wait queues with their retries and delayed messages",
+            (Limit::Expires, false, true) => {
+                "delete the queues that hold retries and delayed messages, together \
+                 with those messages"
+            }
             (Limit::MessageTtl, true, false) => "delete dead letters after that time",
             (_, true, false) => "delete the oldest dead letters beyond that limit",
             (_, true, true) => "delete dead letters beyond that limit and deliver delayed messages too early",

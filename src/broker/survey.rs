@@ -201,19 +201,19 @@ impl fmt::Display for Remark {
             Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
-                "the counts are for a consumer group that has never read the queue; select your consumers' \
-                 group with the `group` option",
+                "these counts may be misleading, because the selected consumer group has never read the queue; \
+                 set the `group` option to the group that your consumers use",
             ),
             Self::NewGroup(others) => write!(
                 f,
-                "the counts are for a consumer group that has never read the queue; select your consumers' \
-                 group with the `group` option (existing groups: {})",
+                "these counts may be misleading, because the selected consumer group has never read the queue; \
+                 set the `group` option to the group that your consumers use (existing groups: {})",
                 others.join(", ")
             ),
             Self::Exhausted(count) => write!(
                 f,
-                "{count} more messages remain in the stream but will not be delivered, because they reached \
-                 `max_deliver` or match no consumer's filter; read them with `nats stream view`"
+                "{count} undeliverable messages remain in the stream, because they reached `max_deliver` or do \
+                 not match any consumer's filter; read them with `nats stream view`"
             ),
             Self::Converting => f.write_str(
                 "the queue is being converted, so consumers receive no messages; if the conversion was \

@@ -107,8 +107,8 @@ impl Announcer<'_> {
                     queue,
                     kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
-                    "a route is throttled, because its messages keep failing (suspected outage); fix the error, \
-                     and full speed will resume by itself (to change this behaviour, see \
+                    "a route is throttled, because its messages keep failing (suspected outage); throttling ends \
+                     by itself when a message succeeds (to handle outages differently, see \
                      `RetryPolicy::for_up_to` and `circuit_breaker` in `docs/outages.md`)"
                 );
                 self.hint_at_outage(error);
@@ -220,23 +220,23 @@ impl Announcer<'_> {
             error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
         let explanation = match reason {
             StallReason::SuspectedOutage if is_dead_lettering => {
-                "20 messages failed in a row (suspected outage); messages with their own attempt limit or \
-                 without retries are still being dead-lettered; set a `circuit_breaker` to pause the \
-                 consumer instead"
+                "20 messages failed in a row (suspected outage); messages that have no retries, or a per-message \
+                 attempt limit, are still being dead-lettered; set a `circuit_breaker` to pause the consumer \
+                 during outages"
                     .to_owned()
             }
             StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
-                "20 messages failed in a row (suspected outage); fix the error, and full speed will resume by \
-                 itself (to change this behaviour, see `RetryPolicy::for_up_to` and `circuit_breaker` in \
+                "20 messages failed in a row (suspected outage); throttling ends by itself when a message \
+                 succeeds (to handle outages differently, see `RetryPolicy::for_up_to` and `circuit_breaker` in \
                  `docs/outages.md`)"
                     .to_owned()
             }
             // A rate limit or other calls can delay the suspect, and with it the line that names it.
             StallReason::SuspectMessage => {
                 format!(
-                    "{}; full speed will resume once that message has been handled, and its id is logged just \
-                     before the handler call (see `docs/poison_messages.md`)",
+                    "{}; throttling ends by itself afterwards; the message's id is logged just before its handler \
+                     starts (see `docs/poison_messages.md`)",
                     reason.explanation()
                 )
             }

@@ -110,8 +110,9 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
                 if !state.scheduler.is_releasing() {
                     limited_warn!(
                         control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = in_flight.message.id(),
-                        "messages are being requeued and may be handled out of order, because the lease of a \
-                         waiting message expired; if this repeats, use a longer lease (`lease_ms`)"
+                        "messages are being requeued and may be handled out of order, because a prefetched \
+                         message's lease expired before its handler started; if this repeats, use a longer lease \
+                         (`lease_ms`)"
                     );
                 }
                 // Later messages of the key may still have their lease, and would overtake this one.

@@ -31,9 +31,13 @@ impl fmt::Display for FailingKey {
         let Self { text, id, error, .. } = self;
         match text {
             Some(text) => {
-                write!(f, "the message {id:?} holds the key {text:?}; last error: {error}")
+                write!(f, "the failing message {id:?} is blocking the key {text:?}; last error: {error}")
             }
-            None => write!(f, "the message {id:?} is blocking its key; last error: {error}"),
+            None => write!(
+                f,
+                "the failing message {id:?} is blocking later messages with its key; last error: \
+                 {error}"
+            ),
         }
     }
 }

@@ -139,6 +139,7 @@ pub(super) fn warn_about_ignored_prefetch(queue: &str) {
     tracing::warn!(
         target: LOG, queue,
         "one busy key can block the others, and messages can be reordered, because your custom source does not \
-         implement `set_prefetch`; implement it, or `inner_source` in a wrapper (see `docs/writing_a_source.md`)"
+         implement `set_prefetch`; implement that method or, if the source wraps another one, `inner_source` \
+         (see `docs/writing_a_source.md`)"
     );
 }

@@ -75,9 +75,9 @@ impl OutputCheck {
             self.warning.call_once(|| {
                 tracing::warn!(
                     target: LOG, queue = self.queue, output = type_name::<O>(),
-                    "messages may be acked although their work is not done: the handler returns an error or a \
-                     future inside `Ok`, which `default_on_result` treats as a success; check that value in your \
-                     `on_result`"
+                    "messages may be acked although their work is not done: the handler returns `Ok(Err(..))` or \
+                     `Ok(future)`, and `default_on_result` treats every `Ok` as a success; check the inner value \
+                     in your `on_result`"
                 )
             });
         }

@@ -87,10 +87,12 @@ impl StallReason {
     pub(super) fn explanation(self) -> &'static str {
         match self {
             Self::Paused => "`ConsumerHandle::pause` was called",
-            Self::NotReady => "`readiness` reports that the service is not ready",
+            Self::NotReady => "your `readiness` check reports that the service is not ready",
             Self::CircuitOpen => "a circuit breaker is open",
             Self::SuspectedOutage => "all handler calls are failing (suspected outage)",
-            Self::SuspectMessage => "a possible poison message is isolated and must run alone",
+            Self::SuspectMessage => {
+                "other messages have to wait while a possible poison message runs in isolation"
+            }
             Self::WorkersBusy => "all workers are busy",
             Self::KeysBusy => "messages are waiting for an earlier message with the same key",
             Self::RateLimit => "the rate limit does not allow another handler call yet",
@@ -102,7 +104,7 @@ impl StallReason {
                 "requests to the broker (receive, ack or nack) are failing or hanging; check \
                 the broker and the network"
             }
-            Self::Blocked => "the broker is not delivering messages",
+            Self::Blocked => "no messages are arriving",
             Self::SharedLimit => "the store that holds the shared rate limit is failing or not responding",
         }
     }

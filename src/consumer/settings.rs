@@ -150,8 +150,8 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "some workers will stay idle, because `max_prefetch` is lower than the number of messages that \
-                 they can handle at once ({:?}); set it several times higher on every replica",
+                "some workers will stay idle, because `max_prefetch` is lower than the consumer's concurrency \
+                 ({:?} messages); on every replica, raise `max_prefetch` to a few times the concurrency",
                 rules.concurrency * rules.batch_size
             );
         }

@@ -238,9 +238,9 @@ impl<D: Driver> Shared<D> {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(
                         target: LOG, queue = self.driver.queue_name(), id = message.id(),
-                        "the connection was lost many times, so windlass is moving the redelivered messages to \
-                         the end of the queue to keep them from being mistaken for poison messages; check the \
-                         network"
+                        "repeated connection losses have raised the delivery count of some messages, so windlass \
+                         is moving these messages to the end of the queue to keep them from being treated as \
+                         poison messages; check the network"
                     );
                 }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });

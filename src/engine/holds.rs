@@ -61,9 +61,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue,
-                "retries that the broker refused are waiting in memory and have filled `max_prefetch_bytes`, \
-                 so no new messages are being fetched; fix the cause of the refusal, such as a missing \
-                 permission"
+                "no new messages are being fetched, because the broker refuses to schedule retries, and the \
+                 retries that are waiting in memory have filled `max_prefetch_bytes`; fix the cause of the \
+                 refusal, such as a missing permission"
             );
         }
     }

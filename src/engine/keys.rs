@@ -85,9 +85,9 @@ impl<D: Driver> Shared<D> {
         if self.keys.lacks_retry_policy.swap(false, Relaxed) {
             tracing::warn!(
                 target: LOG, queue,
-                "with the default retries, a failing message on this ordered queue is dead-lettered after \
-                 only 7 s, and later messages with its key run without it; set a longer `retry_policy` (see \
-                 `docs/ordering.md`)"
+                "the default retry policy dead-letters a failing message after only 7 s, and later messages with \
+                 the same key then overtake it; to keep this queue in order for longer, set a longer \
+                 `retry_policy` (see `docs/ordering.md`)"
             );
         }
         // A tool only passes the messages on, and `ordered_by` has its own keys.

@@ -83,9 +83,9 @@ impl<D: Driver> Shared<D> {
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
-                "the consumer is stalled but cannot report it, probably because a source wrapper does not \
-                 implement `MessageSource::inner_source`; implement that method, and see the previous warning \
-                 for the cause of the stall"
+                "the consumer is stalled (see the previous warning), but its status does not show this, probably \
+                 because a source wrapper does not implement `MessageSource::inner_source`; implement that \
+                 method"
             );
         }
     }

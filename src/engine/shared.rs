@@ -192,7 +192,7 @@ impl<D: Driver> Shared<D> {
                 }
                 Call::DeadLetter => "cannot dead-letter a message, but it is not lost; retrying in 30 s",
                 Call::Look => {
-                    "a check of the queue failed, so this consumer may not receive new messages; retrying"
+                    "this consumer may not receive new messages, because its queue failed a health check; retrying"
                 }
             };
             tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));

@@ -292,8 +292,8 @@ impl Transfer {
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
-                    "the move is waiting for messages that are blocked by an earlier message with the same \
-                     key; stop the source queue's consumers, and release any delayed messages with \
+                    "some messages cannot be moved yet, because an earlier message with the same key is in flight \
+                     or delayed; stop the source queue's consumers, and release any delayed messages with \
                      `windlass messages run-now`"
                 );
             } else if round == 2 {

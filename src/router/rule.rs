@@ -87,8 +87,9 @@ impl Rule {
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(route) {
             tracing::warn!(
                 target: "windlass::router", kind = shorten(&kind), windlass_kind = published,
-                "the router has no route for this message's kind, so it chose a route by the `windlass-kind` \
-                 header instead; add a route for the kind, or disable this fallback with `Router::strict_kinds`"
+                "the router has no route for the kind that it read from this message, so it fell back to the kind \
+                 in the `windlass-kind` header; add a route for the first kind, or disable the fallback with \
+                 `Router::strict_kinds`"
             );
         }
         Choice::Route(route)

@@ -134,20 +134,20 @@ pub(crate) fn announce(
     match suspicion {
         Suspicion::Crashes(crashes) if limits_deliveries => tracing::warn!(
             target: LOG, queue, id, crashes,
-            "a possible poison message is about to run alone, and will be dead-lettered after {MAX_UNSETTLED} \
-             crashes; to dead-letter it sooner, set the environment variable `{POISON_IDS}` to its id (see \
-             `docs/poison_messages.md`)"
+            "a possible poison message is about to run in isolation, and will be dead-lettered once it has \
+             crashed the process {MAX_UNSETTLED} times; to dead-letter it sooner, set the environment variable \
+             `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
-            "a possible poison message is about to run alone after many restarts; if the process crashes \
-             now, set the environment variable `{POISON_IDS}` to the message's id to dead-letter it (see \
-             `docs/poison_messages.md`)"
+            "a possible poison message is about to run in isolation, because it was redelivered after many \
+             restarts; if the process crashes now, set the environment variable `{POISON_IDS}` to the message's \
+             id to dead-letter it (see `docs/poison_messages.md`)"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
-                "a possible poison message is about to run alone; if the process crashes now, set the \
+                "a possible poison message is about to run in isolation; if the process crashes now, set the \
                  environment variable `{POISON_IDS}` to the message's id to dead-letter it (see \
                  `docs/poison_messages.md`)"
             );

@@ -155,8 +155,9 @@ impl Custom {
 
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
-        "a source wrapper creates its own receipts, so it cannot use `inner_source`; remove that method, and \
-         forward `capabilities`, `extend`, `release`, `close` and `clock` to the wrapped source",
+        "this source wrapper creates its own receipts and also implements `inner_source`, which is not supported; \
+         remove `inner_source`, and forward `capabilities`, `extend`, `release`, `close` and `clock` to the \
+         wrapped source",
     )
 }
 
@@ -224,8 +225,8 @@ impl MessageSource for Custom {
             self.partition_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
                 "two consumers may handle the same message during a rebalance, because your custom source does \
-                 not implement `set_in_use`; implement it, or `inner_source` in a wrapper (see \
-                 `docs/writing_a_source.md`)"
+                 not implement `set_in_use`; implement that method or, if the source wraps another one, \
+                 `inner_source` (see `docs/writing_a_source.md`)"
             ));
         }
         may_use

@@ -163,7 +163,9 @@ async fn the_key_from_a_function_is_named_too_and_other_keys_that_finish_end_the
     let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
     ["acme", "acme"].into_iter().for_each(publish);
     workload.clock.advance(MINUTE).await;
-    assert!(stall(&consumer).unwrap().detail.contains(r#"the message "0" holds the key "acme""#));
+    assert!(
+        stall(&consumer).unwrap().detail.contains(r#"the failing message "0" is blocking the key "acme""#)
+    );
     publish("other");
     workload.clock.advance(secs(10)).await;
     assert_eq!(stall(&consumer), None);

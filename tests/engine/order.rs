@@ -73,7 +73,7 @@ async fn no_message_overtakes_one_whose_lease_has_ended_while_it_waited_for_its_
             }
         }
     }
-    assert!(logs.count("the lease of a waiting message expired") > 0, "{}", logs.text());
+    assert!(logs.count("lease expired before its handler started") > 0, "{}", logs.text());
 }
 
 /// Returns an ordered source with the messages 99 and 100 in its buffer. Only the first one has lost its lease.

@@ -292,8 +292,8 @@ pub(crate) struct Status {
     #[arg(long, short)]
     pub(crate) watch: bool,
 
-    /// Time between samples. Measuring throughput takes at least 2s; use 0s to skip it [default: 2s, or 0s with
-    /// `--json` unless `--watch` is set]
+    /// Time between samples. Use 2s or more to measure throughput, or 0s to skip the measurement [default: 2s; 0s for
+    /// `--json` without `--watch`]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) interval: Option<Duration>,
 }

@@ -51,7 +51,7 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
     let past_the_end = command
         .start_line
         .filter(|_| found_nothing)
-        .map(|line| format!("the input has no messages from line {line} on; check `--start-line`"));
+        .map(|line| format!("the input has no messages at or after line {line}; check `--start-line`"));
     let output = Output::new(text, json).with_notes(past_the_end).exit_if(bad_lines > 0, Exit::Invalid);
     Ok(output.exit_if(next_line.is_some(), Exit::Incomplete))
 }
@@ -224,8 +224,8 @@ fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
     let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
     let delayed = (counts.delayed != Some(0)).then(|| {
         format!(
-            "{} with a delay would not be moved; in a keyed queue, later messages with the same keys would stay \
-             behind too; run the move again after the delays have ended",
+            "the move would skip {} with a delay and, if the queue is keyed, any later messages with the same \
+             keys; run the move again after the delays have ended",
             terminal::messages(counts.delayed())
         )
     });

@@ -92,8 +92,8 @@ impl fmt::Display for Hindrance {
             }
             Self::Rival { limit, interval, .. } => write!(
                 f,
-                "another client uses the shared limit {limit:?} at a higher rate (one call every \
-                 {interval:.1?}), so this process gets no calls; set the same rate in all clients"
+                "another client uses the shared limit {limit:?} at a higher rate (one call every {interval:.1?}), \
+                 and is taking all the permits; set the same rate in all clients"
             ),
         }
     }

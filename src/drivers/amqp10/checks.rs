@@ -154,8 +154,8 @@ async fn inspect_dead_letters(
              where you cannot list them; create it with `create_queue`"
         )),
         Access::Missing => Some(format!(
-            "dead-letter queue \"{name}\" does not exist yet, so dead-lettering will fail if the user lacks \
-             the configure permission; create the queue with `create_queue`"
+            "dead-letter queue \"{name}\" does not exist yet; windlass will create it when needed, but that \
+             requires the configure permission; to be safe, create the queue now with `create_queue`"
         )),
         Access::Forbidden(_) if !is_moved => Some(format!(
             "dead letters will stay in their original queue, because the user lacks the permission to \

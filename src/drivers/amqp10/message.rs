@@ -25,10 +25,10 @@ const KIND: &str = "x-basic-type";
 const LONGEST_TEXT: usize = 4_096;
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
-    const NESTED: &str = "list and table headers from AMQP 0-9-1 producers are lost over AMQP 1.0 (except \
-        `x-` headers); to keep them, redrive, move or export with an `amqp://` URL";
-    const MOVED: &str = "redriven or exported messages have no `expiration` if RabbitMQ itself dead-lettered \
-        them; no action is needed";
+    const NESTED: &str = "AMQP 1.0 drops headers from AMQP 0-9-1 producers whose values are lists or tables \
+         (except `x-` headers); to keep them, use an `amqp://` URL when you redrive, move or export";
+    const MOVED: &str = "RabbitMQ removes `expiration` when it dead-letters a message, so such messages are \
+         redriven or exported without it; no action is needed";
     let own: &[_] = match command {
         Copying::Redrive | Copying::Export => &[NESTED, MOVED],
         Copying::Move => &[NESTED],

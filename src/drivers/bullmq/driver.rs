@@ -96,8 +96,8 @@ impl BullDriver {
         let id = job.id().to_owned();
         tracing::error!(
             target: LOG, id, error = %Escaped(Chain(error)),
-            "a scheduled job is postponed, because windlass failed to schedule its next run; retrying in 10 \
-             s"
+            "a scheduled job is postponed, because windlass failed to create the job for the following run; \
+             retrying in 10 s"
         );
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {

@@ -75,8 +75,9 @@ impl Kafka {
         match within(&SystemClock, NAMESAKE_LIMIT, self.clients.publisher.look_up(queue, Role::Main)).await {
             Some(Ok(_)) => tracing::warn!(
                 target: LOG, queue,
-                "this queue name refers to a dead-letter queue, not to the Kafka topic with the same name; \
-                 to use the topic instead, append `:topic` to the name"
+                "windlass treats a name that ends with `.dlq` as the dead-letter queue of a consumer group, but a \
+                 topic with exactly this name also exists; to use that topic instead, append the suffix `:topic` \
+                 to the name"
             ),
             Some(Err(error)) if is_missing(&error) => {}
             // The call itself reports an outage.

@@ -16,11 +16,12 @@ const UNLIMITED: i64 = -1;
 const RETENTION_MS: &str = "retention.ms";
 const RETENTION_BYTES: &str = "retention.bytes";
 
-const NO_ROOM: &str = "the largest records cannot be dead-lettered or stored for a retry, because windlass's \
-     headers would take them over the cluster's size limit; lower the main topic's `max.message.bytes` by 20%";
+const NO_ROOM: &str = "records near the size limit cannot be dead-lettered or stored for a retry, because \
+     windlass's headers would take them over the cluster's size limit; lower the main topic's \
+     `max.message.bytes` by 20%";
 const SHORT_RETENTION: &str = "Kafka may delete pending retries, because the cluster does not allow a \
-    `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below its \
-    retention";
+     `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below the \
+     topic's actual retention";
 const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
     cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
     outage";

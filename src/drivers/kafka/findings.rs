@@ -107,8 +107,8 @@ fn describe_corruption(
 
 fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
     Some(format!(
-        "to skip the corrupt batch and lose its records, stop the consumers once earlier records have \
-         finished, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
+        "to skip the corrupt batch (its records will be lost), wait until the earlier records have been handled, \
+         stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
          {}:{partition} --to-offset {}`",
         topic.group, topic.name, corruption.end?
     ))

@@ -53,11 +53,11 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const RETRY_TOPIC: &str = "redriven records go to this group's retry topic instead of the main topic, so \
         that other groups do not see them twice; no action is needed, as headers keep their original key, \
         partition and timestamp";
-    const PARTITION: &str = "moved or imported records may change partition, because windlass hashes keys \
-        like Kafka's Java client; no action is needed, as records with the same key stay together";
-    const AGE: &str = "moved or imported records may get the current time as their timestamp, so that Kafka \
-        does not delete them as too old; no action is needed, as the `windlass-timestamp` header keeps the \
-        original";
+    const PARTITION: &str = "moved or imported records may land in another partition if their producer did not \
+         use the partitioner of Kafka's Java client; no action is needed, as records with the same key stay \
+         together";
+    const AGE: &str = "windlass may reset the timestamp of moved or imported records, to keep Kafka from deleting \
+         them as too old; no action is needed, as the `windlass-timestamp` header keeps the original timestamp";
     match command {
         Copying::Redrive => vec![RETRY_TOPIC],
         Copying::Move | Copying::Import => vec![PARTITION, AGE],

@@ -39,9 +39,9 @@ impl Timestamps {
                         let error = Chain(&error);
                         tracing::warn!(
                             target: LOG, topic, error = %Escaped(&error),
-                            "moved or imported records get the current time as their timestamp, because \
-                             windlass failed to read the topic's retention settings; no action is needed, as \
-                             the `windlass-timestamp` header keeps the original"
+                            "failed to read the topic's retention settings, so moved or imported records get the \
+                             current time as their timestamp, to keep Kafka from deleting them as too old; the \
+                             `windlass-timestamp` header keeps the original timestamp"
                         );
                         Duration::ZERO
                     }

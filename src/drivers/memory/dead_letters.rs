@@ -71,8 +71,8 @@ impl DeadLetterPlan {
                 tracing::warn!(
                     target: "windlass::memory",
                     queue = origin,
-                    "the dead-letter exchange routed a dead letter to no queue, so windlass stored it in \
-                     {:?} instead; check that the exchange exists and is bound to the dead-letter queue",
+                    "the dead-letter exchange could not route a dead letter to any queue, so windlass stored it \
+                     in {:?} instead; check that the exchange exists and is bound to the dead-letter queue",
                     self.queue
                 );
             });

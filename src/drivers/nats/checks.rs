@@ -57,7 +57,7 @@ pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
         (!config.deliver_subject.is_empty(), "is a push consumer; create a pull consumer instead"),
         (
             config.ack_policy != "explicit",
-            "does not require an ack for each message; create a consumer with `ack_policy: explicit`",
+            "does not use explicit acks, which windlass requires; create a consumer with `ack_policy: explicit`",
         ),
         (
             config.max_deliver > 0,
@@ -190,12 +190,12 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
     } else if let Some(fault) = fault_of_limits(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
-        format!("would reject the largest messages; raise its `max_msg_size` to {}", size(origin))
+        format!("would reject large messages; raise its `max_msg_size` to {}", size(origin))
     } else {
         return Ok(());
     };
     Err(unsupported(format!(
-        "stream \"{name}\", which receives dead letters or redriven messages for \"{}\", {fault}",
+        "stream \"{name}\" is not a safe destination for the messages of \"{}\", because it {fault}",
         origin.name
     )))
 }

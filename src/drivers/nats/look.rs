@@ -143,8 +143,9 @@ impl Lookout {
     ) {
         let Some(durable) = receiver.redriven.as_ref().map(|puller| &puller.durable) else { return };
         if let Some(fault) = durable.fault() {
+            let cause = fault.message().map_or_else(|| fault.to_string(), str::to_owned);
             return findings
-                .warn("redrive consumer", format!("redriven messages are not being delivered: {fault}"));
+                .warn("redrive consumer", format!("windlass cannot consume redriven messages: {cause}"));
         }
         let wanted = receiver.main.durable.known().config.ack_wait;
         let (is_short, mut reason) = (|| durable.known().config.ack_wait < wanted, String::new());
@@ -159,9 +160,9 @@ impl Lookout {
             let (short, full) =
                 (durable.known().config.lease(), receiver.main.durable.known().config.lease());
             let text = format!(
-                "the lease is only {short:?} instead of {full:?}, because consumer \"{name}\" of stream \
-                 \"{stream}\", which delivers redriven messages, has a shorter `ack_wait`; raise its `ack_wait` \
-                 to {full:?}{reason}"
+                "the lease is only {short:?} instead of {full:?}, because the consumer for redriven messages has \
+                 a shorter `ack_wait`; set `ack_wait` to {full:?} on consumer \"{name}\" of stream \
+                 \"{stream}\"{reason}"
             );
             findings.warn("redrive lease", text);
         }

@@ -60,16 +60,16 @@ pub(super) fn group(message: &Message) -> Option<&str> {
 }
 
 /// The caveat of every copy.
-pub(super) const MOVED_HEADERS: &str = "redriven, moved or imported messages keep `Nats-Msg-Id` and other \
-    `Nats-` headers inside the `windlass-properties` header, so that the server does not drop them as \
-    duplicates; no action is needed";
+pub(super) const MOVED_HEADERS: &str = "when messages are redriven, moved or imported, their `Nats-` headers \
+     (such as `Nats-Msg-Id`) move into the `windlass-properties` header, so that the server does not drop the \
+     messages as duplicates; no action is needed";
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const SUBJECT: &str = "moved or imported messages keep their original subject in the `windlass-subject` \
-        header; no action is needed";
-    const SHARED: &str = "if other applications share the stream, redriven messages go to a separate stream \
-        that only windlass reads; no action is needed, as the `windlass-subject` header keeps their original \
-        subject";
+    const SUBJECT: &str = "moved or imported messages get a new subject; no action is needed, as the \
+         `windlass-subject` header keeps their original subject";
+    const SHARED: &str = "redriven messages go to a separate stream if other applications share the original one; \
+         their subject changes, but no action is needed, as the `windlass-subject` header keeps their original \
+         subject";
     match command {
         Copying::Redrive => vec![MOVED_HEADERS, SHARED],
         Copying::Move | Copying::Import => vec![MOVED_HEADERS, SUBJECT],

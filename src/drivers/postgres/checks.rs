@@ -175,8 +175,8 @@ impl Checks<'_> {
         if let Some(holder) = holder {
             let dead = dead.map_or("many".to_owned(), |dead| dead.to_string());
             let text = format!(
-                "receiving is slower and may be out of order, because vacuum cannot remove {dead} deleted \
-                 messages; vacuum is blocked by {holder}"
+                "messages arrive more slowly and may be out of order, because vacuum cannot remove the rows of \
+                 {dead} deleted messages; vacuum is blocked by {holder}"
             );
             findings.warn("old snapshot", text);
         }
@@ -221,7 +221,7 @@ fn describe(holder: &Row) -> Option<String> {
         _ => {
             let application = holder.get::<_, Option<&str>>("application").unwrap_or_default();
             format!(
-                "a transaction of process {name} (application \"{application}\"{age}); end that transaction"
+                "a transaction in process {name} (application \"{application}\"{age}); end that transaction"
             )
         }
     })

@@ -16,7 +16,12 @@ pub(crate) fn is_unknown(error: &Error) -> bool {
 
 /// Returns the error for the caller of a message that was sent.
 pub(crate) fn after_sending(error: Error) -> Error {
-    if is_unknown(&error) { Error::new(ErrorKind::Unconfirmed, "publish").with_source(error) } else { error }
+    if !is_unknown(&error) {
+        return error;
+    }
+    Error::new(ErrorKind::Unconfirmed, "publish")
+        .with_message("sending the message again can create a duplicate")
+        .with_source(error)
 }
 
 /// Runs `work` until `end`. The caller pins it, because a large future would otherwise take its room several times.

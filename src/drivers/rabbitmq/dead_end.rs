@@ -47,8 +47,9 @@ impl DeadEnd {
     pub(super) fn warning(&self, queue: &str) -> String {
         let (Self::Declared(exchange) | Self::Unknown(exchange)) = self;
         format!(
-            "dead letters may be lost, because the dead-letter exchange {exchange:?} has no known binding for the \
-             routing key {queue:?}; retried and redriven messages have that key, so `declare` a binding for it"
+            "retried or redriven messages may be lost when they are dead-lettered: they have the routing key \
+             {queue:?}, and windlass is not aware of a matching binding on the dead-letter exchange \
+             {exchange:?}; `declare` that binding"
         )
     }
 }

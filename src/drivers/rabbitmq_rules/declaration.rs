@@ -122,8 +122,8 @@ impl Declaration {
         if self.dead_letter_target(address.queue).is_none() {
             for argument in self.limiting_arguments() {
                 let text = format!(
-                    "the queue has `{argument}`, so the broker can drop its messages; to keep them, give the \
-                     queue a dead-letter exchange, unless a policy already sets one"
+                    "the queue has `{argument}`, so the broker can drop its messages unless it has a dead-letter \
+                     exchange; add one if no policy sets it already"
                 );
                 findings.warn(argument, text);
             }

@@ -11,9 +11,9 @@ pub(crate) fn delivery_limit_advice(virtual_host: &str, queue: &str) -> String {
     let name = quote(&format!("delivery-limit-{queue}"));
     let (virtual_host, pattern) = (quote(virtual_host), quote(&exact_pattern(queue)));
     format!(
-        "the broker may drop messages after 20 lost connections, because each redelivery counts toward the \
-         default delivery limit; add {setting} to the queue's policy, or run this command if the queue has no \
-         operator policy: rabbitmqctl set_operator_policy --vhost={virtual_host} --priority=-1000000 \
+        "the broker may drop messages after 20 redeliveries (the default delivery limit), including those from \
+         lost connections; add {setting} to the queue's policy; alternatively, if the queue has no operator \
+         policy, run: rabbitmqctl set_operator_policy --vhost={virtual_host} --priority=-1000000 \
          --apply-to=queues {name} {pattern} '{{{setting}}}'"
     )
 }

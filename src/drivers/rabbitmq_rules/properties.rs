@@ -56,9 +56,9 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
 
 /// Returns the caveats of both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const ROUTE: &str = "redriven, moved or imported messages are republished as persistent and without `CC`; \
-         usually no action is needed, because `windlass-*` headers keep their original exchange, routing key, \
-         `user_id` and `cluster_id`";
+    const ROUTE: &str = "redriven, moved or imported messages become persistent and lose their `CC` header; their \
+         original exchange, routing key, `user_id` and `cluster_id` are saved in `windlass-*` headers; usually, \
+         no action is needed";
     const EXPIRATION: &str = "redriven or imported messages lose their per-message TTL, so only the queue's \
          `message-ttl` applies to them; the original `expiration` is kept in the `windlass-expiration` header";
     match command {

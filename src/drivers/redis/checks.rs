@@ -85,8 +85,8 @@ impl Checks {
             );
         }
         if joined.is_ahead {
-            let text = "the consumer group's last delivered ID is in the future, so new entries are not \
-                        delivered; move the ID back with `XGROUP SETID`";
+            let text = "new entries are not being delivered, because the consumer group's last delivered ID has a \
+                 timestamp in the future; reset that ID with `XGROUP SETID`";
             findings.block("position", text);
         }
         let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;

@@ -129,11 +129,9 @@ impl Drop for Link {
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
         } else if self.silence.is_cancelled() {
-            self.watch.lose(
-                closed().with_message(
-                    "closed by windlass, because another connection to the same server timed out",
-                ),
-            );
+            self.watch.lose(closed().with_message(
+                "another connection to the same server timed out, so windlass closed this one too",
+            ));
         } else {
             self.watch.end();
         }

@@ -101,9 +101,9 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     let mut risks = Vec::new();
     if info.get::<String>("aof_enabled").as_deref() == Some("0") {
         // With the setting only in its file, Redis ignores its snapshot at the next start.
-        let text = "AOF persistence is off, so Redis can lose messages when it restarts; enable it with `CONFIG \
-             SET appendonly yes` before you add that setting to the configuration file (for hosted servers, see \
-             `docs/brokers/redis.md`)";
+        let text = "AOF persistence is off, so Redis can lose messages when it restarts; first enable it with \
+             `CONFIG SET appendonly yes`, then add that setting to the configuration file (for hosted servers, \
+             see `docs/brokers/redis.md`)";
         risks.push(("persistence", text));
     }
     if evicts(info, "allkeys") {

@@ -92,9 +92,8 @@ impl Trimmer {
         if !is_dead_letter_queue(dead_letters) && !dead_letters.contains(".dlq@") {
             tracing::warn!(
                 target: LOG, queue = dead_letters,
-                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored, so the dead-letter \
-                 queue can grow without limit; to apply them, use a dead-letter queue whose name ends with \
-                 `.dlq`",
+                "`dead_letter_max_age_days` and `dead_letter_max_messages` are ignored, because they apply only \
+                 to queues whose names end with `.dlq`; this dead-letter queue can grow without limit",
             );
             return Self::default();
         }
@@ -202,19 +201,18 @@ impl Report {
     fn flush(&mut self) {
         let causes = match take(&mut self.unreported) {
             Trimmed { too_old: 0, too_many: 0 } => return,
-            Trimmed { too_old, too_many: 0 } => format!("{too_old} older than `dead_letter_max_age_days`"),
+            Trimmed { too_old, too_many: 0 } => format!("{too_old} exceeded `dead_letter_max_age_days`"),
             Trimmed { too_old: 0, too_many } => {
-                format!("the oldest {too_many}, to stay within `dead_letter_max_messages`")
+                format!("the oldest {too_many} exceeded `dead_letter_max_messages`")
             }
             Trimmed { too_old, too_many } => format!(
-                "{too_old} older than `dead_letter_max_age_days`, and {too_many} more to stay within \
-                 `dead_letter_max_messages`"
+                "{too_old} exceeded `dead_letter_max_age_days`, and {too_many} exceeded `dead_letter_max_messages`"
             ),
         };
         tracing::warn!(
             target: LOG, queue = self.queue,
-            "permanently deleted dead letters: {causes}; to avoid losing more, redrive them sooner or raise \
-             the limit",
+            "permanently deleted dead letters ({causes}); to avoid losing more, redrive dead letters sooner, or \
+             raise the limit",
             causes = Escaped(&causes),
         );
     }

@@ -152,8 +152,8 @@ impl Checks {
             (&known.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
-                "waiting messages may soon be lost: one was already {oldest} s old, and SQS deletes messages \
-                 after {limit} s; raise `MessageRetentionPeriod`, or add consumers"
+                "waiting messages may soon be lost: a received message was already {oldest} s old, and SQS \
+                 deletes messages after {limit} s; raise `MessageRetentionPeriod`, or add consumers"
             );
             findings.warn("retention", text);
         }
@@ -167,9 +167,8 @@ impl Checks {
             );
             findings.block("quota", text);
         } else if *ready >= NEAR_QUOTA && *in_flight > 0 && queue.name().is_fifo() {
-            let text = "SQS has stopped delivering, because the first 120,000 messages of the FIFO queue all \
-                        belong to message groups that have a message in flight; spread the messages over \
-                        more groups";
+            let text = "SQS looks at only the first 120,000 messages of a FIFO queue, and all of them are blocked \
+                 by a message in flight in their group; spread the messages over more groups";
             findings.block("groups", text);
         }
     }

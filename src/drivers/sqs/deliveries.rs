@@ -251,8 +251,8 @@ impl Deliveries {
         let (id, error) = (copy.id(), Chain(&error));
         tracing::warn!(
             target: "windlass::sqs", queue, id, error = %Escaped(&error),
-            "a redrive policy may dead-letter a message early, because windlass failed to republish it to \
-             reset its receive count; check that the consumer has `sqs:SendMessage` on its own queue"
+            "failed to republish a message to reset its receive count, so a redrive policy may dead-letter it \
+             early; check that the consumer has `sqs:SendMessage` on its own queue"
         );
         Some(delay)
     }

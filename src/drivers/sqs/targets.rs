@@ -84,8 +84,9 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading dead letters only from `{default}`, because it has messages; to read the redrive policy's \
-         dead-letter queue instead, set the `dead_letter_queue` option to `{target}`",
+        "this queue has two dead-letter queues, and windlass is reading only `{default}`, which takes precedence \
+         while it has messages; to read the one from the redrive policy instead, set the `dead_letter_queue` \
+         option to `{target}`",
         default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)

@@ -65,8 +65,8 @@ impl DeadLetters {
         if let Err(error) = hold(Hold::Release).await {
             tracing::warn!(
                 target: "windlass::dead_letters", error = %Escaped(Chain(&error)),
-                "failed to unlock a dead letter after its redrive failed; the dead letter is not lost, and \
-                 you can redrive it again in a minute"
+                "a redrive failed, and windlass could not release the dead letter afterwards; it is still in the \
+                 dead-letter queue, and you can redrive it again in a minute"
             );
         }
         Err(error)

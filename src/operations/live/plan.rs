@@ -22,8 +22,8 @@ const BATCH: usize = 1_000;
 /// The number of keys that emptying a queue holds at once.
 const ROUND: usize = 10_000;
 
-const GAP: &str = "this queue is ordered by key, so deleting these messages leaves a gap: later messages \
-    with the same keys will run without them";
+const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
+     will still be handled, even if they depend on the deleted ones";
 
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///

@@ -79,8 +79,8 @@ fn end_request(group: &Group, number: u64) {
 /// Returns the reason why a member waits for the suspect of this queue.
 pub(crate) fn explain_suspect_of(queue: &str) -> String {
     format!(
-        "messages have to wait while a possible poison message from the queue {queue:?} runs alone in this \
-         process"
+        "messages have to wait while this process runs a possible poison message from the queue {queue:?} in \
+         isolation"
     )
 }
 

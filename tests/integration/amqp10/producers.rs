@@ -216,7 +216,7 @@ async fn a_dead_letter_from_spring_has_its_cause_and_is_redriven_with_its_route(
             letters.error_contains("declined").include_unknown_origin().redrive().await.unwrap().done,
             1
         );
-        one_warning(&logs, "do not record their original route");
+        one_warning(&logs, "have no record of their original routing key");
         let message = ack_next(&broker, "billing").await;
         assert_eq!(
             (message.route(), DeadLetter::of(&message)),

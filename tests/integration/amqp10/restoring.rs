@@ -240,7 +240,7 @@ async fn bindings_wait_for_the_objects_of_other_programs_and_outlast_a_second_lo
     site.proxy.refuse(false).await;
     site.until_routed(&mut worker, "foreign", "a").await;
     // The missing queue and the missing exchange are one fault, unless a check runs between them.
-    assert!((1..=2).contains(&logs.count("a check of the queue failed")), "{}", logs.text());
+    assert!((1..=2).contains(&logs.count("its queue failed a health check")), "{}", logs.text());
 }
 
 #[tokio::test]

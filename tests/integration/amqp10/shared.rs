@@ -184,7 +184,7 @@ async fn both_drivers_give_the_same_warnings_about_a_queue() {
     let ttl = ("x-message-ttl", 60_000.into());
     let length = ("x-max-length", 10.into());
     let cases: [(&[_], &[_]); 6] = [
-        (&[], &["20 lost connections"]),
+        (&[], &["after 20 redeliveries"]),
         (
             &[
                 length.clone(),

@@ -88,7 +88,7 @@ async fn a_wrapper_keeps_the_stall_with_one_method_which_a_warning_names() {
         let source = Arc::new(Wrapper { source: shop.source().await, names_inner_source });
         let handle = async |_: Value, _: Context| Ok::<_, HandlerError>(());
         let consumer = QueueConsumer::new(source, handle).start().unwrap();
-        let has_warning = || logs.count("is stalled but cannot report it") == 1;
+        let has_warning = || logs.count("its status does not show this") == 1;
         let is_stalled = || matches!(consumer.progress(), Progress::Stalled(_));
         until("the blockage shows", async || has_warning() || is_stalled()).await;
         assert_eq!(has_warning(), !names_inner_source, "{}", logs.text());

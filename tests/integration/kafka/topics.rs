@@ -113,11 +113,11 @@ async fn a_topic_with_the_name_of_a_dead_letter_queue_has_an_escape_and_a_warnin
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!(DeadLetters::new(&broker, "pay.dlq:topic").redrive().await.unwrap().done, 1);
     ack_numbers(&source, 1..2).await;
-    assert_eq!(logs.count("append `:topic`"), 0);
+    assert_eq!(logs.count("append the suffix `:topic`"), 0);
 
     broker.publish("pay.dlq", "2").await.unwrap();
     assert_eq!(broker.browse("pay.dlq", 9).await.unwrap().len(), 1);
-    assert_eq!(logs.count("append `:topic`"), 1);
+    assert_eq!(logs.count("append the suffix `:topic`"), 1);
     assert_eq!(kafka.admin().inner().fetch_watermarks("pay.dlq", 0, LIMIT).unwrap(), (0, 2));
 }
 

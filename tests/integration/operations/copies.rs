@@ -48,5 +48,5 @@ async fn a_redrive_on_redis_warns_about_other_groups_only_if_there_are_some() {
     }
     let options = SourceOptions::default().with_group("audit");
     let _other = site.broker.source_with("orders", &options).await.unwrap();
-    site.program.run("dlq redrive orders").await.expect(0, &["only windlass reads"]);
+    site.program.run("dlq redrive orders").await.expect(0, &["go to a separate stream"]);
 }

@@ -406,8 +406,10 @@ async fn a_mistyped_group_gets_a_remark() {
     ] {
         site.fill("remarks", numbered(1)).await;
         let status = site.program.run("status remarks --group biling").await;
-        status
-            .expect(0, &["remarks: the counts are for a consumer group that has never read the queue", text]);
+        status.expect(
+            0,
+            &["remarks: these counts may be misleading, because the selected consumer group has never", text],
+        );
     }
 }
 

@@ -55,7 +55,7 @@ async fn a_look_finds_a_deleted_dead_letter_queue_and_adds_no_other_line_to_the_
     queue.until_counts(0, 1).await;
     broker.delete_queue("their-letters").await.unwrap();
     proxy.cut().await;
-    until("the source warns", async || logs.count("dead letters have no destination") == 1).await;
+    until("the source warns", async || logs.count("messages cannot be dead-lettered") == 1).await;
 
     let log = || std::fs::read_to_string(queue.node.folder().join("log/node.log")).unwrap();
     until("the broker has written its log", async || log().contains("no queue 'their-letters'")).await;

@@ -149,7 +149,12 @@ async fn a_source_names_the_binding_that_keeps_a_retry_which_the_old_version_rej
     let broker = windlass::open(&format!("{uri}?publish_timeout_ms=60000")).await.unwrap();
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
-    let warnings = || logs.count("exchange \"failed\" has no known binding for the routing key \"billing\"");
+    let warnings = || {
+        logs.count(
+            "routing key \"billing\", and windlass is not aware of a matching binding on the \
+         dead-letter exchange \"failed\"",
+        )
+    };
     let topology = Topology::new()
         .exchange(ExchangeSpec::direct("shop"))
         .exchange(ExchangeSpec::direct("failed"))

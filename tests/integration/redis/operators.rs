@@ -142,7 +142,7 @@ async fn an_idle_source_looks_again_if_it_loses_only_the_connection_that_does_no
 async fn a_group_that_is_ahead_of_its_stream_causes_a_warning_with_the_fix() {
     let ((server, broker), logs) = (with_queue().await, Logs::default());
     let (redis, _guard) = (plain(&server).await, log_to(logs.clone()));
-    let fix = "move the ID back with `XGROUP SETID`";
+    let fix = "reset that ID with `XGROUP SETID`";
     run::<()>(&redis, "XGROUP SETID orders windlass 9999999999999").await;
     broker.source("orders").await.unwrap();
     assert_eq!(logs.count(fix), 1, "{}", logs.text());

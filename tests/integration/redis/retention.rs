@@ -50,7 +50,7 @@ async fn the_newest_dead_letters_stay_with_the_rules_of_a_consumer() {
     until("the limit holds", async || bodies(&redis, "{orders}.dlq").await == ["b", "c"]).await;
     source.close().await.unwrap();
     let counts = ["1000", "503"]
-        .map(|count| logs.count(&format!("the oldest {count}, to stay within `dead_letter_max_messages`")));
+        .map(|count| logs.count(&format!("the oldest {count} exceeded `dead_letter_max_messages`")));
     assert_eq!((counts, logs.count("deleted dead letters")), ([1, 1], 2), "{}", logs.text());
 }
 

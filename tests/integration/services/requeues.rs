@@ -49,7 +49,7 @@ async fn a_second_stop_warns_if_the_queue_delays_requeues() {
         fill(&broker, &queue, 60).await;
         for (held, warnings) in [(40, 0), (5, 1)] {
             hold_and_stop(&broker, &queue, held).await;
-            assert_eq!(logs.count("an earlier shutdown requeued"), warnings, "{scheme}: {}", logs.text());
+            assert_eq!(logs.count("the previous shutdown requeued"), warnings, "{scheme}: {}", logs.text());
         }
     }
 }

@@ -90,9 +90,9 @@ impl RabbitDriver {
         if setup.profile.declaration.is_none() && failures >= Some(setup.profile.spare_deliveries()) {
             tracing::warn!(
                 target: LOG, queue = self.queue, unsettled_deliveries = failures,
-                "the broker may eventually drop prefetched messages, because each shutdown counts toward the \
-                 queue's delivery limit; raise that limit, unless the queue was created by `create_keyed_queue` \
-                 or `windlass create`"
+                "each shutdown requeues the prefetched messages and raises their delivery count, so the broker \
+                 may eventually drop them; raise the queue's delivery limit (queues from `create_keyed_queue` or \
+                 `windlass create` need no change)"
             );
         }
     }

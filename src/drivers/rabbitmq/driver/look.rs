@@ -48,8 +48,8 @@ impl RabbitDriver {
                 Err(error) if lacks_permission(&error) => findings.warn(
                     "permission",
                     format!(
-                        "the source can stop receiving messages at any time, because the user has lost the \
-                         read permission on the queue; grant it again (cause: {})",
+                        "the user has lost the read permission on the queue, so this source may stop receiving \
+                         messages; grant the permission again (cause: {})",
                         Chain(&error)
                     ),
                 ),
@@ -60,7 +60,7 @@ impl RabbitDriver {
         match setup.dead_letters.check(&self.client, operation).await {
             Err(error) if !is_first && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
                 let cause = error.message().map_or_else(|| Chain(&error).to_string(), str::to_owned);
-                findings.warn("dead letters", format!("dead letters have no destination: {cause}"));
+                findings.warn("dead letters", format!("messages cannot be dead-lettered: {cause}"));
             }
             checked => checked?,
         }

@@ -118,7 +118,10 @@ impl Peer for Lapin {
             parts.push(("expiration", "`expiration`"));
         }
         if self.is_amqp10 && !matches!(way, Way::Retry | Way::DeadLetter) {
-            parts.extend([("list", "list and table headers"), ("table", "list and table headers")]);
+            parts.extend([
+                ("list", "whose values are lists or tables"),
+                ("table", "whose values are lists or tables"),
+            ]);
         }
         parts
     }

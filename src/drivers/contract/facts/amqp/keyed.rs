@@ -21,7 +21,7 @@ pub(crate) fn obstacle(arguments: &Headers) -> Option<&'static str> {
     } else if arguments.get("x-single-active-consumer") != Some(&HeaderValue::Bool(true)) {
         Some("has no single active consumer (`x-single-active-consumer`)")
     } else if delivery_limit.is_none_or(|limit| (0..DELIVERY_LIMIT).contains(&limit)) {
-        Some("needs an `x-delivery-limit` of at least 1000000")
+        Some("was created without an `x-delivery-limit` of at least 1000000")
     } else if delayed_retries.is_some_and(|kind| kind != "disabled") {
         Some("has `x-delayed-retry-type`, which delivers requeued messages out of order")
     } else {
