@@ -151,9 +151,8 @@ impl Exit {
         let delay = DELAYS.delay(self.returns(message).filter(|_| grows).unwrap_or(1), 0);
         tracing::warn!(
             target: LOG, queue = self.source.queue_name(), id = message.id(), ?delay,
-            "a message is being postponed, because your loop over the delivery stream exited without settling it \
-             the last time it was delivered; pass processing errors to `StreamDelivery::settle` instead of \
-             leaving the loop"
+            "a message is being postponed: on its previous delivery, your loop exited without an ack or nack; \
+             pass processing errors to `StreamDelivery::settle` instead of leaving the loop"
         );
         let cause = Cause::new(Message::DROPPED)
             .with_detail("a loop over the delivery stream ended without settling this message");

@@ -140,7 +140,8 @@ impl MemoryBroker {
     /// `Invalid` if the name is unknown, or if this broker already has queues, connections or clones.
     pub fn like(self, broker: &str) -> Result<Self> {
         if Arc::strong_count(&self.0) > 1 || !self.0.lock().names().is_empty() {
-            let text = "this memory broker is already in use; call `like` right after `new` or `with_clock`";
+            let text = "`MemoryBroker::like` was called on a broker that has already been used or cloned; call it \
+                 right after `new` or `with_clock`";
             return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
         }
         Ok(Self::create(Arc::clone(&self.0.clock), find_facts(broker)?))

@@ -37,7 +37,8 @@ Broker URLs:
   Kafka       kafka://HOST?group=NAME (requires a build with `--features cli,kafka`)
 
 Environment:
-  WINDLASS_URL is the broker URL, and may contain a password. These variables override parts of it, but not of --url:
+  WINDLASS_URL sets the broker URL, and may contain a password. The following variables override individual settings
+  in WINDLASS_URL. They do not apply to a URL that is passed with --url:
     WINDLASS_HOST, WINDLASS_PORT, WINDLASS_DATABASE, WINDLASS_USER, WINDLASS_PASSWORD, WINDLASS_PASSWORD_FILE,
     WINDLASS_TLS, WINDLASS_TLS_CA_FILE, WINDLASS_TLS_CERTIFICATE_FILE, WINDLASS_TLS_KEY_FILE,
     WINDLASS_TLS_SERVER_NAME, WINDLASS_TLS_VERIFY, WINDLASS_STARTUP_TIMEOUT_MS, WINDLASS_PUBLISH_TIMEOUT_MS,

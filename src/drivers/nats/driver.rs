@@ -101,9 +101,8 @@ impl NatsDriver {
         {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "messages may be redelivered out of order, because the consumer is shutting down before it has \
-                 handled the messages that the previous shutdown requeued; leave more time between restarts, or \
-                 lower `max_prefetch`"
+                "messages may be redelivered out of order: the previous shutdown requeued them, and this shutdown \
+                 came before they were all handled; leave more time between restarts, or lower `max_prefetch`"
             );
         }
     }

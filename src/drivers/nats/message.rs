@@ -67,8 +67,8 @@ pub(super) const MOVED_HEADERS: &str = "when messages are redriven, moved or imp
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const SUBJECT: &str = "moved or imported messages get a new subject; no action is needed, as the \
          `windlass-subject` header keeps their original subject";
-    const SHARED: &str = "redriven messages go to a separate stream if other applications share the original one; \
-         their subject changes, but no action is needed, as the `windlass-subject` header keeps their original \
+    const SHARED: &str = "other applications may share this stream, so redriven messages go to a separate stream \
+         and get a new subject; no action is needed, as the `windlass-subject` header keeps their original \
          subject";
     match command {
         Copying::Redrive => vec![MOVED_HEADERS, SHARED],

@@ -9,9 +9,9 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
 /// The warning for a source that could not take them all.
-pub(crate) const REQUEUED_OUT_OF_ORDER: &str = "messages may be redelivered out of order, because this consumer \
-     is shutting down before it has handled the messages that the previous shutdown requeued; lower \
-     `max_prefetch`, or restart consumers less often";
+pub(crate) const REQUEUED_OUT_OF_ORDER: &str = "messages may be redelivered out of order: the previous shutdown \
+     requeued them, and this shutdown came before they were all handled; lower `max_prefetch`, or restart \
+     consumers less often";
 
 /// The longest wait for the messages of one step. Another consumer may have taken them.
 pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(1);

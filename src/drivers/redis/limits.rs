@@ -81,8 +81,8 @@ impl Limits {
         if is_new && let Some(omitted) = self.restrictions.admit(now) {
             tracing::warn!(
                 target: LOG, omitted = (omitted > 0).then_some(omitted), limit = %Escaped(name), key = %Escaped(pause_key),
-                "this process will keep making calls while the shared limit is paused, because the Redis user \
-                 cannot read the limit's `.pause` key; add that key to the user's ACL rules"
+                "this process will ignore requests to pause the shared rate limit, because the Redis user cannot \
+                 read the limit's `.pause` key; add that key to the user's ACL rules"
             );
         }
     }
