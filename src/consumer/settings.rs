@@ -150,8 +150,9 @@ impl Settings {
         {
             tracing::warn!(
                 target: LOG, queue, max_prefetch,
-                "some workers will stay idle, because `max_prefetch` is lower than the consumer's concurrency \
-                 ({:?} messages); on every replica, raise `max_prefetch` to a few times the concurrency",
+                "some workers will stay idle: on a keyed queue, `max_prefetch` also limits running messages, and \
+                 it is lower than the consumer's concurrency ({:?}); on every replica, raise `max_prefetch` to a \
+                 few times the concurrency",
                 rules.concurrency * rules.batch_size
             );
         }

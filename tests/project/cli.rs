@@ -221,7 +221,7 @@ fn warnings_advise_commands_and_user_data_stays_as_it_is() {
         converted.contains("`windlass convert orders --plain`") && !converted.contains("convert_queue"),
         "{converted}"
     );
-    assert!(run("publish orders --file - --start-line 9").contains("no messages from line 9 on"));
+    assert!(run("publish orders --file - --start-line 9").contains("no messages at or after line 9"));
     run("publish orders.dlq `create_queue` --id a");
     assert!(run("dlq peek orders").contains("`create_queue`"));
     assert!(run("dlq edit orders --id a --set-body `create_queue` --dry-run").contains("`create_queue`"));

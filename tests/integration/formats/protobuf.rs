@@ -121,7 +121,7 @@ async fn indexes_that_clients_use_for_different_messages_are_refused() {
     assert_invalid(decode::<Item>(&second, &zero).await, "contains `Outer.I1`");
     assert_invalid(decode::<Item>(&first, &two).await, "contains `Outer.I2`");
     for codec in [&first, &second] {
-        assert_invalid(decode::<Item>(codec, &one).await, "can mean `Outer.I1` or `Outer.I2`");
+        assert_invalid(decode::<Item>(codec, &one).await, "is a `Outer.I1` or a `Outer.I2`");
     }
     first.with_latest_schema("own").await.unwrap();
     assert_invalid(second.with_latest_schema("own").await, "at the top level");

@@ -137,7 +137,11 @@ async fn an_existing_stream_needs_no_permission_to_publish_to_it_or_to_create() 
     plain.add_consumer("ORDERS", "billing", json!({})).await;
     plain.publish("orders.paid", "lamp").await;
     let refused = consumer.source_with("ORDERS", &group("billing")).await;
-    let error = assert_error(refused, ErrorKind::Refused, "\"ORDERS@billing.dlq\" is missing; create it");
+    let error = assert_error(
+        refused,
+        ErrorKind::Refused,
+        "\"ORDERS@billing.dlq\" is missing, and could not be created",
+    );
     assert!(error.to_string().contains("`$JS.API.STREAM.CREATE.ORDERS@billing~dlq`"), "{error}");
 
     owner.create_queue(redriven).await.unwrap();

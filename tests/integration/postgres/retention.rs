@@ -69,7 +69,8 @@ async fn the_age_counts_from_the_death_and_a_dead_letter_in_flight_stays() {
     let source = broker.source("orders").await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     until_left(&client, "orders.dlq", &["in flight", "young", "late"]).await;
-    until("the log has the deletion", async || logs.count("1 older than") == 1).await;
+    until("the log has the deletion", async || logs.count("(1 exceeded `dead_letter_max_age_days`)") == 1)
+        .await;
     source.close().await.unwrap();
     until_left(&client, "orders.dlq", &["in flight", "young", "late"]).await;
 }

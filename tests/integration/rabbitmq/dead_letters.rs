@@ -193,6 +193,11 @@ async fn a_retry_that_changes_its_key_warns_once_if_it_can_expire_into_an_unknow
         queue.publish_to(exchange, key, BasicProperties::default()).await;
         let retry = Nack::retry_after(Duration::from_secs(600), "test");
         source.nack(receive(&source).await.receipt, retry).await.unwrap();
-        assert_eq!(logs.count(r#"exchange "failed" has no known binding"#), warnings, "{}", logs.text());
+        assert_eq!(
+            logs.count(r#"matching binding on the dead-letter exchange "failed""#),
+            warnings,
+            "{}",
+            logs.text()
+        );
     }
 }

@@ -53,7 +53,7 @@ async fn the_rules_of_the_last_release_keep_a_limit_working_with_one_warning() {
     for _ in 0..3 {
         limit.acquire().await.unwrap();
     }
-    assert_eq!(logs.count("WARN message=this process will ignore pauses"), 1, "{}", logs.text());
+    assert_eq!(logs.count("WARN message=this process will ignore requests to pause"), 1, "{}", logs.text());
 
     for refused in [limit.pause(DAY).await.map(drop), limit.with_burst(5).acquire().await] {
         let error = refused.unwrap_err();
