@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use super::acks::{Acks, Turnover};
 use super::profile::{Kind, Profile, Tenure};
-use super::requeues::SMALL_ROUND;
+use super::requeues::{Round, SMALL_ROUND};
 use crate::clock::after;
 use crate::drivers::contract::driver::Credit;
 use crate::source::Prefetch;
@@ -238,9 +238,10 @@ impl Planner {
     /// Returns true if no message may be on its way when the consumer is replaced.
     ///
     /// A quorum queue takes back the messages that cross a cancel. It may delay them, and they would be out of order with
-    /// other returned ones, or with all others if it requeues at its end.
+    /// other returned ones. Before RabbitMQ 4.3, it may also shuffle them, or put them at its end.
     pub(super) fn minds_crossing(&self, profile: &Profile) -> bool {
-        profile.delays_requeues() || self.keeps_order && (self.may_have_returns || profile.requeues_at_end())
+        let may_reorder = self.may_have_returns || profile.requeue_round() == Round::Small;
+        profile.delays_requeues() || self.keeps_order && may_reorder
     }
 
     /// Returns true if the consumers set their own `x-consumer-timeout`, so that the broker takes no message back.

@@ -446,3 +446,26 @@ async fn a_stop_warns_if_and_only_if_the_delivery_limit_dead_letters_its_message
         }
     }
 }
+
+/// A new prefetch needs a new consumer. The last acks let the queue send a long list of messages to the old one, and
+/// RabbitMQ 3.10 shuffles that list when it takes it back.
+#[tokio::test]
+async fn an_ordered_source_keeps_the_order_while_its_prefetch_changes() {
+    let arguments = json!({ "x-queue-type": "quorum", "x-delivery-limit": 1_000 });
+    let queue = Foreign::new("changing-prefetch", arguments).await;
+    queue.fill(0..2_000, 10).await;
+    let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let mut expected = 0..;
+    for size in [100, 100, 100, 10].repeat(5) {
+        source.set_prefetch(Prefetch::default().with_ordered(true).with_messages(size));
+        let mut receipts = Vec::new();
+        while receipts.len() < size {
+            let batch = bounded("messages arrive", source.receive_batch(size - receipts.len())).await;
+            for (delivery, id) in batch.unwrap().into_iter().zip(&mut expected) {
+                assert_eq!(delivery.message.id(), id.to_string());
+                receipts.push(delivery.receipt);
+            }
+        }
+        assert!(source.ack_batch(receipts).await.iter().all(Result::is_ok));
+    }
+}

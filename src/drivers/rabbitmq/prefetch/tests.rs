@@ -306,3 +306,15 @@ fn the_prefetch_of_a_keyed_queue_depends_on_one_setting() {
         }
     }
 }
+
+#[test]
+fn no_ordered_message_may_cross_a_cancel_where_the_queue_can_shuffle_it() {
+    for (version, expected) in [([3, 10, 8], true), ([4, 0, 5], true), ([4, 3, 6], false)] {
+        let mut limited = profile(Kind::Quorum, version, false);
+        limited.declaration.as_mut().unwrap().arguments.insert("x-delivery-limit", 1_000);
+        let mut channel = Channel::new(limited, Prefetch::default()).ordered();
+        channel.step(100);
+        channel.planner.note_delivery(1, false);
+        assert_eq!(channel.planner.minds_crossing(&channel.profile), expected, "{version:?}");
+    }
+}
