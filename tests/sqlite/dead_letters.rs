@@ -66,5 +66,5 @@ async fn a_chosen_queue_with_an_ordinary_name_is_not_limited() {
     let options = SourceOptions::default().with_dead_letter_queue("slow");
     broker.source_with("orders", &options).await.unwrap().close().await.unwrap();
     assert_eq!(ids(&broker, "slow").await, ["a", "b"]);
-    assert_eq!(logs.count("ends with `.dlq`"), 1);
+    assert_eq!(logs.count("names end with `.dlq`"), 1);
 }
