@@ -151,7 +151,7 @@ async fn poison_until_repaired(fleet: &mut Fleet) {
     fleet.until_crashes(MOST_CRASHES).await;
     assert_eq!(fleet.journal().unhandled_before(second_crash), [""; 0], "the poison message holds up others");
     let is_named = fleet.journal().warnings.iter().any(|line| line.contains(fault::POISON));
-    assert!(is_named, "no warning names the poison message");
+    assert!(is_named, "no log line names the poison message");
     fault.repair();
     fleet.until_handled(fault::POISON).await;
     fleet.expect_work("a repair").await;

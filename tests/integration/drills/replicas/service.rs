@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{self, SubscriberExt};
 use windlass::clock::{Clock, SystemClock};
@@ -26,7 +26,7 @@ const HANDLER_TIME: Duration = Duration::from_millis(50);
 #[tokio::test]
 #[ignore = "started by the replica drill"]
 async fn child_that_consumes() {
-    let subscriber = tracing_subscriber::registry().with(ReportWarnings).with(LevelFilter::WARN);
+    let subscriber = tracing_subscriber::registry().with(ReportWarnings).with(LevelFilter::INFO);
     tracing::subscriber::set_global_default(subscriber).unwrap();
     let [url] = child::arguments().try_into().unwrap();
     let broker = windlass::open(&url).await.unwrap();
@@ -64,6 +64,9 @@ impl<S: Subscriber> Layer<S> for ReportWarnings {
     fn on_event(&self, event: &Event<'_>, _: layer::Context<'_, S>) {
         let mut line = "warns".to_owned();
         event.record(&mut |field: &Field, value: &dyn Debug| line += &format!(" {field}={value:?}"));
-        child::send(&line);
+        // Where only deliveries are counted, the line that names a suspect is no warning.
+        if *event.metadata().level() <= Level::WARN || line.contains("is about to run in isolation") {
+            child::send(&line);
+        }
     }
 }
