@@ -1,7 +1,7 @@
 //! A keeper with its own lock and its own task, for the owners of deliveries that have neither.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Poll;
 
 use tokio::runtime::Handle;
@@ -11,20 +11,20 @@ use super::keeper::{DeliveryId, Keeper};
 use super::{MessageSource, Receipt};
 use crate::clock::tracked;
 
-/// Renews leases until it is dropped. Its two locks are never held at once.
+/// Renews leases until it is dropped. Only its task holds two locks at once: `loan`, and then `keeper`.
 pub(crate) struct BackgroundKeeper {
     source: Arc<dyn MessageSource>,
     keeper: Arc<Mutex<Keeper>>,
+    /// The task's way to the keeper. It stays locked for as long as the task holds the keeper, and with it the source.
+    loan: Arc<Mutex<Weak<Mutex<Keeper>>>>,
     sweeper: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl BackgroundKeeper {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
-        Self {
-            keeper: Arc::new(Mutex::new(Keeper::new(Arc::clone(&source)))),
-            source,
-            sweeper: Mutex::default(),
-        }
+        let keeper = Arc::new(Mutex::new(Keeper::new(Arc::clone(&source))));
+        let loan = Arc::new(Mutex::new(Arc::downgrade(&keeper)));
+        Self { source, keeper, loan, sweeper: Mutex::default() }
     }
 
     /// Keeps a delivery. Outside of a runtime, nothing renews its lease.
@@ -45,16 +45,24 @@ impl BackgroundKeeper {
         if sweeper.as_ref().is_none_or(AbortOnDropHandle::is_finished)
             && let Ok(runtime) = Handle::try_current()
         {
-            // Weak, so that the source is dropped as soon as the program has dropped it.
-            let keeper = Arc::downgrade(&self.keeper);
+            let loan = Arc::clone(&self.loan);
             let sweep = poll_fn(move |context| {
-                let Some(keeper) = keeper.upgrade() else { return Poll::Ready(()) };
+                let loan = lock(&loan);
+                let Some(keeper) = loan.upgrade() else { return Poll::Ready(()) };
                 // The owner learns of a loss when it settles the message.
                 while lock(&keeper).poll_losses(context).is_ready() {}
                 Poll::Pending
             });
             *sweeper = Some(AbortOnDropHandle::new(runtime.spawn(tracked(&*self.source.clock(), sweep))));
         }
+    }
+}
+
+impl Drop for BackgroundKeeper {
+    /// Waits for a running sweep, so that the program drops the source, and not the task. Only then does the end of
+    /// `main` wait until the source has returned its messages.
+    fn drop(&mut self) {
+        *lock(&self.loan) = Weak::new();
     }
 }
 
