@@ -94,12 +94,12 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
 fn key(job: &Stored, due: Option<u64>) -> Key {
     match (&job.scheduler, due) {
         (_, Some(0)) => Key::Fixed(
-            "the job is a flow parent that is waiting for its children; finish or delete the children first",
+            "a flow parent cannot be changed while it waits for its children; finish or delete the children first",
         ),
         // Taking that job plans the next one, so its deletion would end the schedule.
-        (Some(_), _) if job.is_first_attempt() => {
-            Key::Fixed("the job belongs to a job scheduler; change or remove the scheduler in BullMQ")
-        }
+        (Some(_), _) if job.is_first_attempt() => Key::Fixed(
+            "windlass does not change the next job of a job scheduler; edit or remove the scheduler in BullMQ",
+        ),
         _ => Key::Text(job.id[..].into()),
     }
 }

@@ -1,5 +1,6 @@
 //! Plans a change of a live queue, and carries it out.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
 use std::ops::ControlFlow;
@@ -24,6 +25,8 @@ const ROUND: usize = 10_000;
 
 const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
      will still be handled, even if they depend on the deleted ones";
+
+const IN_FLIGHT: &str = "a message that is in flight cannot be changed; stop its consumer first";
 
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///
@@ -62,9 +65,14 @@ enum Work {
 #[derive(Default)]
 struct Found {
     keys: Vec<Key>,
-    fixed: usize,
-    /// The reason of the first such message.
-    reason: Option<&'static str>,
+    /// The number of such messages for each reason.
+    skipped: BTreeMap<&'static str, usize>,
+}
+
+impl Found {
+    fn total_skipped(&self) -> usize {
+        self.skipped.values().sum()
+    }
 }
 
 impl WaitingMessages {
@@ -99,9 +107,10 @@ impl WaitingMessages {
                 return Ok(plan);
             }
             self.refuse(operation, self.broker.live_facts().no_changes)?;
-            let Found { keys, fixed, reason } = self.find_some(operation).await?;
-            let caveat = reason
-                .map(|reason| format!("{fixed} of the matching messages will be skipped, because {reason}"));
+            let Found { keys, skipped } = self.find_some(operation).await?;
+            let skipped = skipped
+                .into_iter()
+                .map(|(reason, count)| format!("{count} of the matching messages will be skipped: {reason}"));
             let leaves_gap =
                 change == Change::Delete && !keys.is_empty() && self.broker.keeps_order(&self.queue).await;
             let unacked = if change == Change::Delete && !self.conditions.ids.is_empty() {
@@ -109,7 +118,7 @@ impl WaitingMessages {
             } else {
                 self.hidden_retries_caveat().await?
             };
-            let caveats = caveat.into_iter().chain(unacked).chain(leaves_gap.then(|| GAP.to_owned()));
+            let caveats = skipped.chain(unacked).chain(leaves_gap.then(|| GAP.to_owned()));
             Ok(Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveats))
         })
     }
@@ -144,15 +153,8 @@ impl WaitingMessages {
         let mut found = Found::default();
         let mut keep = |_, key| {
             match key {
-                Key::Fixed(reason) => {
-                    (found.fixed, found.reason) = (found.fixed + 1, found.reason.or(Some(reason)))
-                }
-                Key::InFlight(_) => {
-                    found.fixed += 1;
-                    found.reason.get_or_insert(
-                        "a message that is in flight cannot be changed; stop its consumer first",
-                    );
-                }
+                Key::Fixed(reason) => *found.skipped.entry(reason).or_default() += 1,
+                Key::InFlight(_) => *found.skipped.entry(IN_FLIGHT).or_default() += 1,
                 key => found.keys.push(key),
             }
             ControlFlow::Continue(())
@@ -164,7 +166,11 @@ impl WaitingMessages {
     /// Returns `Unsupported` if there are matches, and none of them can be changed.
     async fn find_some(&self, operation: &'static str) -> Result<Found> {
         let found = self.find().await?;
-        self.refuse(operation, found.reason.filter(|_| found.keys.is_empty())).map(|()| found)
+        if found.keys.is_empty() && !found.skipped.is_empty() {
+            let reasons = Vec::from_iter(found.skipped.keys().copied());
+            self.refuse(operation, Some(&reasons.join("; also, ")))?;
+        }
+        Ok(found)
     }
 }
 
@@ -231,9 +237,10 @@ impl Plan {
                 return Ok(Self { accuracy: total.into(), ..plan });
             }
             let stats = content.survey.stats;
-            let reason = messages.clone().limit(BATCH).find_some("empty queue").await?.reason;
+            let skipped = messages.clone().limit(BATCH).find_some("empty queue").await?.skipped;
+            let skipped =
+                skipped.into_keys().map(|reason| format!("some messages will be skipped: {reason}"));
             let caveats = [
-                reason.map(|reason| format!("some messages cannot be deleted, because {reason}")),
                 messages.hidden_retries_caveat().await?.or(content.in_flight_caveat()),
                 messages.broker.keeps_order(&messages.queue).await.then(|| GAP.to_owned()),
             ];
@@ -242,7 +249,7 @@ impl Plan {
                 messages,
                 stats.ready + delayed,
                 Work::EmptyByKeys(delayed),
-                caveats.into_iter().flatten(),
+                skipped.chain(caveats.into_iter().flatten()),
             ))
         })
     }
@@ -383,19 +390,19 @@ impl Run<'_> {
 
     /// Deletes the first messages of a part, until `goal` are done in all. So publishers cannot keep the run going.
     async fn empty(&mut self, part: WaitingMessages, goal: u64) -> Result<()> {
-        let mut fixed = 0;
+        let mut skipped = 0;
         while self.done < goal && !self.is_stopped() {
             let (before, wanted) = (self.done, (goal - self.done).min(ROUND as u64) as usize);
             // Each round passes the messages again that cannot be deleted.
-            let limit = wanted + 2 * fixed;
+            let limit = wanted + 2 * skipped;
             let mut found = part.clone().limit(limit).find().await?;
-            let is_last = found.keys.len() + found.fixed < limit;
+            let is_last = found.keys.len() + found.total_skipped() < limit;
             found.keys.truncate(wanted);
             self.change(Change::Delete, &found.keys).await?;
-            if is_last || self.done == before && found.fixed <= fixed {
+            if is_last || self.done == before && found.total_skipped() <= skipped {
                 break;
             }
-            fixed = found.fixed;
+            skipped = found.total_skipped();
         }
         Ok(())
     }

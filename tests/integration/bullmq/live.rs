@@ -10,6 +10,7 @@ use crate::support::until;
 
 with_both_versions!(
     emptying_keeps_schedulers_and_promoting_wakes_node,
+    skipped_jobs_are_counted_for_each_reason,
     an_edited_job_keeps_its_id_and_its_options,
     a_paused_queue_has_a_remark_and_a_promoted_job_no_due_time
 );
@@ -40,6 +41,31 @@ async fn emptying_keeps_schedulers_and_promoting_wakes_node(
     let repair = WaitingMessages::new(&broker, "orders").id("again").plan_run_now().await.unwrap();
     assert_eq!(repair.run().await.unwrap(), 1);
     assert_eq!(node.run("return until(() => kept.done)").await, "again");
+}
+
+async fn skipped_jobs_are_counted_for_each_reason(Shop { mut node, broker, server: _server }: Shop) {
+    node.run(
+        "const flows = new bullmq.FlowProducer({ connection });
+        for (const name of ['first', 'second']) {
+            await flows.add({ name, queueName: 'orders', children: [{ name: 'child', queueName: 'parts' }] });
+        }
+        await flows.close();
+        await kept.queue.upsertJobScheduler('yearly', { pattern: '0 0 29 2 *' });
+        await kept.queue.add('plain', {});",
+    )
+    .await;
+    let deletion = WaitingMessages::new(&broker, "orders").plan_delete().await.unwrap();
+    let caveats = deletion.caveats();
+    assert!(caveats[0].starts_with("2 of") && caveats[0].contains("flow parent"), "{caveats:?}");
+    assert!(caveats[1].starts_with("1 of") && caveats[1].contains("job scheduler"), "{caveats:?}");
+
+    let emptying = Plan::empty_queue(&broker, "orders", &Default::default()).await.unwrap();
+    let caveats = emptying.caveats();
+    assert!(caveats[0].contains("flow parent") && caveats[1].contains("job scheduler"), "{caveats:?}");
+    assert_eq!(emptying.run().await.unwrap(), 1);
+
+    let error = WaitingMessages::new(&broker, "orders").plan_delete().await.unwrap_err().to_string();
+    assert!(error.contains("flow parent") && error.contains("job scheduler"), "{error}");
 }
 
 async fn an_edited_job_keeps_its_id_and_its_options(Shop { mut node, broker, server: _server }: Shop) {
