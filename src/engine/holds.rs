@@ -60,10 +60,9 @@ impl<D: Driver> Shared<D> {
             && !replace(&mut state.recovery.has_filled_prefetch, true)
         {
             tracing::warn!(
-                target: LOG, queue,
-                "no new messages are being fetched, because the broker refuses to schedule retries, and the \
-                 retries that are waiting in memory have filled `max_prefetch_bytes`; fix the cause of the \
-                 refusal, such as a missing permission"
+                target: LOG, queue, error = %Escaped(Chain(refusal)),
+                "no new messages are being fetched, because retries that the broker refused to schedule have \
+                 filled `max_prefetch_bytes`; fix the cause of the refusal, such as a missing permission"
             );
         }
     }

@@ -329,7 +329,7 @@ impl DeadLetters {
     async fn caveats(&self, action: Action) -> Vec<String> {
         const OUT_OF_ORDER: &str = "redriven messages will be handled out of order: each joins the end of the \
              queue, behind newer messages with the same key; redrive only if your handler tolerates that";
-        const UNKNOWN_ROUTE: &str = "some dead letters have no record of their original routing key, so they will \
+        const UNKNOWN_ROUTE: &str = "any dead letters that have no record of their original routing key will \
              be redriven with their dead-letter routing key; if your consumers dispatch on the routing key, \
              check that they accept it";
         if action != Action::Redrive {

@@ -155,9 +155,8 @@ impl Custom {
 
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
-        "this source wrapper creates its own receipts and also implements `inner_source`, which is not supported; \
-         remove `inner_source`, and forward `capabilities`, `extend`, `release`, `close` and `clock` to the \
-         wrapped source",
+        "a source wrapper that creates its own receipts must not implement `inner_source`; remove \
+         `inner_source`, and forward `capabilities`, `extend`, `release`, `close` and `clock` to the wrapped source",
     )
 }
 

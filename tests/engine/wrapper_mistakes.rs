@@ -148,7 +148,7 @@ async fn a_message_of_another_source_than_the_inner_one_is_refused() {
         async move { other.receive().await }
     });
     let error = source.deliveries().next().await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("which is not supported; remove `inner_source`"), "{error}");
+    assert!(error.to_string().contains("own receipts must not implement `inner_source`"), "{error}");
 }
 
 #[tokio::test]

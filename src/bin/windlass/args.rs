@@ -278,7 +278,7 @@ pub(crate) struct Watched {
     #[arg(value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
 
-    /// Report a queue as stuck after this long without an ack. Should exceed your longest job [default: 3m]
+    /// Report a backlog as stuck after this long without an ack. Should exceed your longest job [default: 3m]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) stuck_after: Option<Duration>,
 }

@@ -73,8 +73,9 @@ pub(super) async fn find(
     {
         tracing::warn!(
             target: LOG, topic,
-            "skipping a topic that matches the pattern, because its name ends with `.dlq`; to consume it, open a \
-             separate source with the suffix `:topic` after the topic name"
+            "skipping a topic that matches the pattern, because its name ends with `.dlq`, like a dead-letter \
+             topic; to consume it, open a separate source for \"{}:topic\"",
+            Escaped(&topic)
         );
     }
 

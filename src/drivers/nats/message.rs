@@ -67,9 +67,9 @@ pub(super) const MOVED_HEADERS: &str = "when messages are redriven, moved or imp
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const SUBJECT: &str = "moved or imported messages get a new subject; no action is needed, as the \
          `windlass-subject` header keeps their original subject";
-    const SHARED: &str = "other applications may share this stream, so redriven messages go to a separate stream \
-         and get a new subject; no action is needed, as the `windlass-subject` header keeps their original \
-         subject";
+    const SHARED: &str = "redriven messages go to a separate stream, so that other readers of this stream do not \
+         get duplicates; your consumer still receives them, with their original subject in the \
+         `windlass-subject` header";
     match command {
         Copying::Redrive => vec![MOVED_HEADERS, SHARED],
         Copying::Move | Copying::Import => vec![MOVED_HEADERS, SUBJECT],

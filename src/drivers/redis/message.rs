@@ -26,8 +26,8 @@ pub(super) const GROUP_HEADER: &str = "windlass-group";
 pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const GROUP: &str = "other consumers may share this stream, so redriven messages go to a separate stream, to \
-         avoid sending duplicates to those consumers; no action is needed";
+    const GROUP: &str = "redriven messages go to a separate stream, so that other readers of this stream do not \
+         get duplicates; your consumer still receives them";
     if command == Copying::Redrive { vec![GROUP] } else { Vec::new() }
 }
 

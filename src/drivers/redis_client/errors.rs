@@ -70,7 +70,7 @@ impl Reply {
             )
         } else if self.has(&["CROSSSLOT"]) {
             let text = "the queue's keys map to different Redis Cluster hash slots; remove the braces from \
-                        the queue name, or use them only around a non-empty hash tag";
+                        the queue name, or use them only for a hash tag, as in `{orders}`";
             new(ErrorKind::Invalid).with_message(text)
         } else if self.says(&["DB index", "SELECT is not allowed"]) {
             new(ErrorKind::Invalid)

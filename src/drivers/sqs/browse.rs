@@ -105,7 +105,7 @@ fn check_leases(elapsed: Duration, lease: Duration) -> Result<()> {
     if elapsed < lease {
         return Ok(());
     }
-    let text = "the visibility timeout expired before all messages were read; read them faster, or raise \
-                `lease_ms` in the URL";
+    let text = "reading the queue stalled for longer than the visibility timeout, so messages could be read \
+                twice; raise `lease_ms` in the URL, and try again";
     Err(Error::new(ErrorKind::Timeout, "browse").with_message(text))
 }

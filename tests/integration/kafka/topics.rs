@@ -92,6 +92,7 @@ async fn a_pattern_follows_the_topics_and_matches_no_copies() {
     let source = broker.source(r"^mall\..*").await.unwrap();
     ack_numbers(&source, 7..8).await;
     assert_eq!(["mall.bare.mall.dlq", "ends with `.dlq`"].map(|words| logs.count(words)), [1, 1]);
+    assert_eq!(logs.count("a separate source for \"mall.foreign.dlq:topic\""), 1);
 
     broker.delete_queue("mall.orders").await.unwrap();
     broker.publish("mall.refunds", "2").await.unwrap();

@@ -28,7 +28,7 @@ pub(crate) enum Dlq {
     },
     /// Print dead letters as JSON Lines without removing them. `publish` can import the output
     Export(Selection),
-    /// Move dead letters back to their queue and reset their attempts (all by default)
+    /// Move dead letters (all by default) back to their queue, and reset their attempts
     Redrive {
         #[command(flatten)]
         selection: Selection,

@@ -76,8 +76,8 @@ impl RabbitDriver {
         if has_keyed_settings && !self.keys.are_expected && self.crashes.is_wanted.load(Relaxed) {
             self.keys.queue_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue,
-                "restarting this consumer can reorder messages, because windlass does not know that the queue is \
-                 keyed; call `create_keyed_queue` on this `Broker` before you open the source"
+                "restarting this consumer can reorder messages, because this program has not declared the queue \
+                 as keyed; call `create_keyed_queue` on this `Broker` before you open the source"
             ));
         }
     }
