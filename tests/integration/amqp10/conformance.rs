@@ -9,7 +9,7 @@ use windlass::source::Capabilities;
 use windlass::{Broker, Message, MessageSource, Result};
 
 use crate::support::rabbit::Node;
-use crate::support::{Direction, Proxy, until, until_some};
+use crate::support::{Direction, Proxy, until_some};
 use crate::url;
 
 /// A queue whose sources connect through a proxy that can cut them off.
@@ -54,12 +54,9 @@ impl Harness for OnAmqp10 {
         let before = self.proxy.counts().accepted;
         // Earlier frames still reach the broker, because a client cannot know which acks a cut undoes.
         self.proxy.half_close(Direction::ToClient);
-        // The client has noticed it when it has connected again.
-        until("the client connects again", async || {
-            let stats = self.sources.stats(&self.queue).await;
-            stats.is_ok() && self.proxy.counts().accepted > before
-        })
-        .await;
+        // A source can still settle its messages until it notices the cut and closes its end. If it waits for no message,
+        // that takes up to 2 s.
+        self.proxy.until(|counts| counts.has_ended(before)).await;
         Ok(())
     }
 

@@ -36,6 +36,11 @@ impl Counts {
     pub fn open(&self) -> usize {
         self.open.len()
     }
+
+    /// Returns true if none of the first `accepted` connections is open.
+    pub fn has_ended(&self, accepted: u64) -> bool {
+        self.open.range(..=accepted).next().is_none()
+    }
 }
 
 /// Forwards, drops or holds the bytes of one direction.
@@ -158,7 +163,7 @@ impl Proxy {
     pub async fn cut(&self) {
         let last = self.counts().accepted;
         self.shared.cut();
-        self.until(|counts| counts.open.range(..=last).next().is_none()).await;
+        self.until(|counts| counts.has_ended(last)).await;
     }
 
     /// Forwards `bytes` more bytes in this direction, over all connections, and then resets all connections. Later
