@@ -1,8 +1,9 @@
 //! Limits how often a warning repeats, so that a fault which meets every message does not flood the log.
 
 use std::mem::take;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::after;
 
@@ -58,7 +59,7 @@ impl WarningLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

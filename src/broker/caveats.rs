@@ -1,7 +1,9 @@
 //! The ways in which a broker forces a copy to differ from its original.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
 
 use super::Broker;
 use crate::error::{Chain, ErrorKind, Escaped};
@@ -91,9 +93,7 @@ impl Broker {
 
     /// Logs the caveats that this connection has not logged yet.
     pub(crate) fn warn_of(&self, mut caveats: Vec<String>, queue: &str) {
-        caveats.retain(|caveat| {
-            self.0.caveats.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(caveat.clone())
-        });
+        caveats.retain(|caveat| self.0.caveats.logged.lock().insert(caveat.clone()));
         for caveat in caveats {
             tracing::warn!(target: "windlass::caveats", queue, "{}", Escaped(&caveat));
         }

@@ -11,9 +11,11 @@ mod store_clock;
 
 use std::cmp::Reverse;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub(crate) use self::permits::Permits;
 pub(crate) use self::refusal::Hindrance;
@@ -129,7 +131,7 @@ impl SharedLimit {
     #[must_use]
     pub fn with_burst(self, burst: u32) -> Self {
         let spacing = self.0.spacing.with_extra(burst.saturating_sub(1));
-        let store_clock = *self.0.store_clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let store_clock = *self.0.store_clock.lock();
         Self::new(self.0.store.clone(), Arc::clone(&self.0.name), spacing, store_clock)
     }
 
@@ -159,8 +161,7 @@ impl SharedLimit {
         let granted = store.only_builtin(Reservation::OPERATION)?.reserve(name, request).await;
         let grant = granted.map_err(|error| error.with_context("limit", &**name))?;
         let received = clock.now();
-        let granted_at =
-            store_clock.lock().unwrap_or_else(PoisonError::into_inner).translate(grant.now, sent, received);
+        let granted_at = store_clock.lock().translate(grant.now, sent, received);
         let refusal_seed = (grant.at_once + grant.spaced < request.calls).then(|| {
             let refusal =
                 clock.next_jitter_seed().map_or_else(|| REFUSALS.fetch_add(1, Ordering::Relaxed), u64::from);

@@ -1,8 +1,9 @@
 //! Keeps track of the open sources of a broker, to close them with it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::{Health, MessageSource};
@@ -19,7 +20,7 @@ struct Sources {
 
 impl OpenSources {
     fn lock(&self) -> MutexGuard<'_, Sources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn check_open(&self, operation: &'static str) -> Result<()> {

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 tokio::task_local! {
     static CURRENT: Arc<Call>;
@@ -57,7 +59,7 @@ impl Calls {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Call>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 }
 

@@ -6,9 +6,10 @@
 //! keeper calls the source, which takes the lock of the engine. Neither ever calls back. The handler, the codec and the
 //! user's other functions run without a lock.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, watch};
 use tokio::task;
@@ -223,7 +224,7 @@ impl Control {
 
     /// Like [`update`](Self::update). Also returns true if it has woken a worker, and no further one is idle.
     pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
         if let Some(blocking_keys) = &self.blocking_keys {
@@ -282,7 +283,7 @@ impl Control {
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        read(&self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&self.state.lock())
     }
 
     /// Returns the view, after the changes that follow from the time, the readiness and the circuit breakers.

@@ -2,8 +2,10 @@
 
 mod failing;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use self::failing::FailingMessages;
 use super::call_failure::CallFailure;
@@ -139,7 +141,7 @@ impl ResultLog {
     }
 
     fn failing(&self) -> MutexGuard<'_, FailingMessages> {
-        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failing.lock()
     }
 }
 

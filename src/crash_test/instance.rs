@@ -3,14 +3,15 @@
 use std::any::Any;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use futures::task::AtomicWaker;
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
 
@@ -62,11 +63,8 @@ pub(super) struct Threads {
 impl Threads {
     /// Returns false if a thread still runs after `limit`.
     pub(super) fn wait_for_end(&self, limit: Duration) -> bool {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self
-            .changed
-            .wait_timeout_while(ended, limit, |ended| *ended < self.spawned.load(Ordering::SeqCst));
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let is_running = |ended: &mut usize| *ended < self.spawned.load(Ordering::SeqCst);
+        !self.changed.wait_while_for(&mut self.ended.lock(), is_running, limit).timed_out()
     }
 }
 
@@ -93,7 +91,7 @@ impl Instance {
                 format!("windlass-crash-test-{}", spawning.spawned.fetch_add(1, Ordering::SeqCst))
             })
             .on_thread_stop(move || {
-                *ending.ended.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+                *ending.ended.lock() += 1;
                 ending.changed.notify_all();
             })
             .build()

@@ -7,9 +7,11 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::{ptr, thread};
+
+use parking_lot::Mutex;
 
 use crate::error::panic_text;
 
@@ -35,7 +37,7 @@ pub(super) struct QuietHook(());
 
 impl QuietHook {
     pub(super) fn install() -> Self {
-        let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installed = INSTALLED.lock();
         let installed = installed.get_or_insert_with(|| {
             let previous = Arc::new(panic::take_hook());
             let forward = Arc::clone(&previous);
@@ -58,7 +60,7 @@ impl QuietHook {
 
 impl Drop for QuietHook {
     fn drop(&mut self) {
-        let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installed = INSTALLED.lock();
         // A thread that panics cannot change the hook. The next crash test then removes it.
         let last = installed.take_if(|installed| {
             installed.users -= 1;

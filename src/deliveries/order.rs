@@ -6,12 +6,13 @@
 mod lines;
 
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, ready};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::lines::Lines;
@@ -167,7 +168,7 @@ impl InOrder {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

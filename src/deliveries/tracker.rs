@@ -1,9 +1,10 @@
 //! Remembers the messages that a loop does not finish, so that they do not circle at full speed.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::LOG;
@@ -182,7 +183,7 @@ impl Tracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, RecentMessages<Counts>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }
 

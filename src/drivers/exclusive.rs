@@ -22,9 +22,10 @@ mod heartbeat;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(crate) mod revival;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
@@ -159,8 +160,7 @@ impl<R: Registry> Owners<R> {
     ///
     /// Owners call it themselves. Publishers must call it, too, because they may be the only processes that remain.
     pub(crate) fn sweep(self: &Arc<Self>) {
-        let (now, mut sweeps) =
-            (self.clock.now(), self.sweeps.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut sweeps) = (self.clock.now(), self.sweeps.lock());
         if sweeps.next.is_some_and(|next| now < next) {
             return;
         }
@@ -177,7 +177,7 @@ impl<R: Registry> Owners<R> {
     }
 
     fn report_sweep(&self, removed: Result<()>) {
-        let mut sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sweeps = self.sweeps.lock();
         let has_warned = std::mem::replace(&mut sweeps.has_warned, removed.is_err());
         if let (Err(error), false) = (removed, has_warned) {
             let error = Chain(&error);

@@ -4,11 +4,12 @@
 //! that row. An idle source writes nothing. The last second before a stop is lost, which only blurs a rate.
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::{Clock, SystemClock};
@@ -53,10 +54,6 @@ struct State {
     is_closed: bool,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ProgressWriter {
     pub(super) fn new<F: Future<Output = Result<bool>> + Send + 'static>(
         queue: &str,
@@ -71,7 +68,7 @@ impl ProgressWriter {
 
     /// The first delivery creates the row, so that handlers that hang from the start have a counter, too.
     pub(super) fn note_fetch(&self, messages: usize) {
-        if messages > 0 && !std::mem::replace(&mut lock(&self.state).has_delivered, true) {
+        if messages > 0 && !std::mem::replace(&mut self.state.lock().has_delivered, true) {
             self.add(Settlements::default());
         }
     }
@@ -89,7 +86,7 @@ impl ProgressWriter {
     }
 
     fn add(&self, new: Settlements) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let sum = state.unwritten.get_or_insert_default();
         sum.settled += new.settled;
         sum.retried += new.retried;
@@ -103,7 +100,7 @@ impl ProgressWriter {
 
     /// Ends the task, and starts no other.
     pub(super) fn close(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_closed = true;
         state.task = None;
     }
@@ -121,7 +118,7 @@ async fn write_until_idle(queue: Arc<str>, state: Arc<Mutex<State>>, write: Arc<
     while let Some(settlements) = take_or_end(&state) {
         let result = write(settlements).await;
         match &result {
-            Ok(_) => lock(&state).failures = 0,
+            Ok(_) => state.lock().failures = 0,
             Err(error) => report_failure(&queue, &state, error),
         }
         SystemClock.sleep(if matches!(result, Ok(true)) { INTERVAL } else { LONG_PAUSE }).await;
@@ -130,7 +127,7 @@ async fn write_until_idle(queue: Arc<str>, state: Arc<Mutex<State>>, write: Arc<
 
 fn report_failure(queue: &str, state: &Mutex<State>, error: &Error) {
     let failures = {
-        let mut state = lock(state);
+        let mut state = state.lock();
         state.failures = state.failures.saturating_add(1);
         state.failures
     };
@@ -150,7 +147,7 @@ fn report_failure(queue: &str, state: &Mutex<State>, error: &Error) {
 }
 
 fn take_or_end(state: &Mutex<State>) -> Option<Settlements> {
-    let mut state = lock(state);
+    let mut state = state.lock();
     if state.unwritten.is_none() {
         state.task = None;
     }

@@ -1,8 +1,9 @@
 //! Closes a source that the program has dropped without closing it.
 
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, RuntimeFlavor};
 
 use super::driver::Driver;
@@ -52,7 +53,7 @@ struct BlockedWorker(runtime::Id);
 
 impl BlockedWorker {
     fn begin(runtime: &Handle) -> Option<Self> {
-        let mut blocked = BLOCKED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blocked = BLOCKED.lock();
         if blocked.contains(&runtime.id()) {
             return None;
         }
@@ -63,7 +64,7 @@ impl BlockedWorker {
 
 impl Drop for BlockedWorker {
     fn drop(&mut self) {
-        BLOCKED.lock().unwrap_or_else(PoisonError::into_inner).retain(|id| *id != self.0);
+        BLOCKED.lock().retain(|id| *id != self.0);
     }
 }
 

@@ -6,11 +6,12 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
@@ -139,7 +140,7 @@ impl<D: Driver> Shared<D> {
     pub(super) fn with<R>(&self, work: impl FnOnce(&mut Locked<'_, D>) -> R) -> R {
         let mut tasks = Vec::new();
         let result = {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.lock();
             work(&mut Locked { state: &mut state, shared: self, tasks: &mut tasks })
         };
         for mut task in tasks {

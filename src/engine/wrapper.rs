@@ -1,7 +1,8 @@
 //! What an engine knows about a source that wraps it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::message::{Message, RecentMessages};
 
@@ -18,7 +19,7 @@ pub(super) struct Wrapper {
 impl Wrapper {
     /// Returns how often this message has been dropped.
     pub(super) fn count_drop(&self, message: &Message) -> u32 {
-        let mut drops = self.drops_by_message.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drops = self.drops_by_message.lock();
         drops.update(message, |drops| *drops = drops.saturating_add(1))
     }
 

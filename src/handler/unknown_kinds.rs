@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::mem::replace;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::error::HandlerError;
 use super::routes::shorten;
@@ -78,7 +79,7 @@ impl UnknownKinds {
     }
 
     fn note(&self, kind: &str, now: Instant) -> (Duration, bool) {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).note(kind, now)
+        self.seen.lock().note(kind, now)
     }
 
     #[cfg(feature = "json")]

@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::connection::{ConnectionEvent, Credentials, Tls};
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -113,7 +115,7 @@ impl ConnectRequest {
         Box::pin(async move {
             let login = self.0.endpoint.login().await?;
             if let Some(password) = &login.password {
-                let mut logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut logins = self.0.logins.lock();
                 logins.retain(|earlier| earlier != password);
                 logins.push_front(password.clone());
                 logins.truncate(REMEMBERED);
@@ -157,7 +159,7 @@ impl ConnectRequest {
 
     /// Returns the passwords of the URL, of the settings and of the latest logins.
     pub(super) fn passwords(&self) -> Passwords {
-        let logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let logins = self.0.logins.lock().clone();
         // The URL as it was written has the passwords that the settings override.
         let written = Url::parse(&self.0.url, Dialect::STANDARD).ok();
         let of_urls = written.iter().chain([&self.0.endpoint.url]).flat_map(|url| {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::request::ConnectRequest;
 use crate::broker::Broker;
@@ -83,7 +84,7 @@ fn malformation(scheme: &str) -> Option<String> {
 
 fn registered() -> MutexGuard<'static, BTreeMap<String, Connect>> {
     static REGISTERED: Mutex<BTreeMap<String, Connect>> = Mutex::new(BTreeMap::new());
-    REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
+    REGISTERED.lock()
 }
 
 /// Returns the function that the program has registered for a scheme. The error lists all schemes.

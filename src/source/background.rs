@@ -1,9 +1,10 @@
 //! A keeper with its own lock and its own task, for the owners of deliveries that have neither.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,21 +37,21 @@ impl BackgroundKeeper {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Keeper> {
-        lock(&self.keeper)
+        self.keeper.lock()
     }
 
     /// Starts the task, unless it runs. It ends with its runtime, which a stream can outlive.
     fn start_sweeper(&self) {
-        let mut sweeper = lock(&self.sweeper);
+        let mut sweeper = self.sweeper.lock();
         if sweeper.as_ref().is_none_or(AbortOnDropHandle::is_finished)
             && let Ok(runtime) = Handle::try_current()
         {
             let loan = Arc::clone(&self.loan);
             let sweep = poll_fn(move |context| {
-                let loan = lock(&loan);
+                let loan = loan.lock();
                 let Some(keeper) = loan.upgrade() else { return Poll::Ready(()) };
                 // The owner learns of a loss when it settles the message.
-                while lock(&keeper).poll_losses(context).is_ready() {}
+                while keeper.lock().poll_losses(context).is_ready() {}
                 Poll::Pending
             });
             *sweeper = Some(AbortOnDropHandle::new(runtime.spawn(tracked(&*self.source.clock(), sweep))));
@@ -62,10 +63,6 @@ impl Drop for BackgroundKeeper {
     /// Waits for a running sweep, so that the program drops the source, and not the task. Only then does the end of
     /// `main` wait until the source has returned its messages.
     fn drop(&mut self) {
-        *lock(&self.loan) = Weak::new();
+        *self.loan.lock() = Weak::new();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

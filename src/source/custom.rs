@@ -8,11 +8,12 @@ mod failures;
 mod receives;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::attempts::AttemptCheck;
 use self::completion::Settlements;
@@ -149,7 +150,7 @@ impl Custom {
     }
 
     fn attempts(&self) -> MutexGuard<'_, AttemptCheck> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attempts.lock()
     }
 }
 

@@ -1,6 +1,6 @@
 //! A token that reports a delivery which is dropped on its way through a wrapper.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::Receipt;
 
@@ -20,7 +20,7 @@ impl DropGuard {
     }
 
     fn take_action(&self) -> Option<Action> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{Destination, KeyFacts, KeySignals, MessageSource, Prefetch, Receipt, RetryLimits};
@@ -145,7 +146,7 @@ impl Streams {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<dyn BeforeClose>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Writes to the terminal: tables, progress and questions. Text from a broker cannot control it.
 
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
@@ -174,8 +174,7 @@ impl Progress {
             self.bar.set_length(total);
         }
         self.bar.set_position(position);
-        let (mut next_at, now) =
-            (self.next_line_at.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
+        let (mut next_at, now) = (self.next_line_at.lock(), SystemClock.now());
         if *next_at <= now && self.bar.is_hidden() {
             *next_at = after(now, LOG_INTERVAL);
             note(&format!("processed {position} of {total}"));

@@ -4,8 +4,9 @@
 //! queue. That needs the arguments that `create_queue` sets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::connection::{LOG, Server};
 use super::description::Description;
@@ -47,7 +48,7 @@ struct DeadLetterCheck {
 
 impl Checks {
     fn lock(&self) -> MutexGuard<'_, Option<Seen>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 
     /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.

@@ -3,7 +3,7 @@
 //! They are classic queues, which cannot delay or change a message. So a retry is a copy, as over `amqp://`.
 
 use std::collections::HashMap;
-use std::sync::{self, Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
@@ -54,22 +54,22 @@ pub(super) async fn delete(
 
 /// The links of the queues that a broker has claimed. RabbitMQ lets only their own connections bind or delete them.
 #[derive(Default)]
-pub(super) struct Claims(sync::Mutex<HashMap<String, Weak<Slot>>>);
+pub(super) struct Claims(parking_lot::Mutex<HashMap<String, Weak<Slot>>>);
 
 impl Claims {
     pub(super) fn add(&self, queue: &str, slot: &Arc<Slot>) {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.0.lock();
         claims.retain(|_, slot| slot.strong_count() > 0);
         claims.insert(queue.to_owned(), Arc::downgrade(slot));
     }
 
     pub(super) fn slot(&self, queue: &str) -> Option<Arc<Slot>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(queue)?.upgrade()
+        self.0.lock().get(queue)?.upgrade()
     }
 
     /// Takes the link of a queue from its source, which then connects again.
     pub(super) fn take_link(&self, queue: &str) -> Option<Link> {
-        let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(queue)?.upgrade()?;
+        let slot = self.0.lock().remove(queue)?.upgrade()?;
         slot.lock().take()
     }
 }

@@ -1,13 +1,14 @@
 //! Publishes messages, with one connection for each queue or exchange.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use fe2o3_amqp::types::messaging::{DeliveryState, Rejected};
 use fe2o3_amqp::types::primitives::{Symbol, Value};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
@@ -141,7 +142,7 @@ impl Publisher {
     }
 
     fn destination(&self, name: &str) -> Arc<Destination> {
-        let mut destinations = self.destinations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut destinations = self.destinations.lock();
         if let Some(found) = destinations.get(name) {
             found.idle_sweeps.store(0, Ordering::Relaxed);
             return Arc::clone(found);
@@ -160,14 +161,14 @@ impl Publisher {
     /// Disconnects, as soon as the running calls have ended.
     pub(super) fn close(&self) {
         self.sweeper.abort();
-        self.destinations.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.destinations.lock().clear();
     }
 }
 
 async fn close_idle_connections(destinations: Arc<Destinations>) {
     loop {
         SystemClock.sleep(SWEEP_INTERVAL).await;
-        destinations.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, destination| {
+        destinations.lock().retain(|_, destination| {
             !destination.is_idle()
                 || destination.idle_sweeps.fetch_add(1, Ordering::Relaxed) + 1 < IDLE_SWEEPS
         });

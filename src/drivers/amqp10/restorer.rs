@@ -1,8 +1,9 @@
 //! Records the calls of `create_queue` and `bind`, and repeats them for a queue that is gone after a lost connection.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
 use super::binder::Binder;
@@ -71,7 +72,7 @@ impl Restorer {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn binder<'a>(&'a self, operation: &'static str, queue: &'a str) -> Binder<'a> {

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use redis::cmd;
 use uuid::Uuid;
 
@@ -47,10 +48,6 @@ pub(super) struct BullDriver {
     named: Mutex<Weak<Link>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl BullDriver {
     pub(super) fn new(
         queue: Arc<Queue>,
@@ -74,10 +71,10 @@ impl BullDriver {
     async fn introduce(&self) -> Result<()> {
         let Queue { connection, meta, .. } = &*self.queue;
         let link = connection.link(meta).await.map_err(|error| self.queue.explain(error))?;
-        if lock(&self.named).as_ptr() != Arc::as_ptr(&link) {
+        if self.named.lock().as_ptr() != Arc::as_ptr(&link) {
             let name = self.queue.worker_name();
             optional(self.queue.run::<()>("receive", cmd("CLIENT").arg("SETNAME").arg(name)).await)?;
-            *lock(&self.named) = Arc::downgrade(&link);
+            *self.named.lock() = Arc::downgrade(&link);
         }
         Ok(())
     }
@@ -151,7 +148,7 @@ impl BuiltinDriver for BullDriver {
         take.arg(max.min(BATCH)).arg(bytes.max(1)).arg(milliseconds(queue.lease)).arg(&*token);
         let (jobs, runs, time, event, is_paused): Taken = queue.ask("receive", &take).await?;
         let (time, lost_connections) = (time.map(Duration::from_millis), queue.connection.lost_connections());
-        *lock(&self.outlook) = Outlook { time, event, is_paused, lost_connections };
+        *self.outlook.lock() = Outlook { time, event, is_paused, lost_connections };
 
         let (unplanned, mut deliveries, mut waiting) =
             (self.plan(&jobs, &runs).await, Vec::new(), Vec::new());
@@ -188,7 +185,7 @@ impl BuiltinDriver for BullDriver {
     }
 
     async fn wait(&self) {
-        let outlook = take(&mut *lock(&self.outlook));
+        let outlook = take(&mut *self.outlook.lock());
         outlook.wait(&self.queue, &self.listener).await;
     }
 

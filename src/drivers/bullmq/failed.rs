@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 use std::slice;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use super::job::Job;
@@ -118,7 +119,7 @@ impl FailedDriver {
     }
 
     fn walk(&self) -> MutexGuard<'_, Walk> {
-        self.walk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.walk.lock()
     }
 
     /// Takes up to `max` ids. Returns none at the end of a round.

@@ -1,10 +1,11 @@
 //! Turns the fields of a job into a message.
 
 use std::str::FromStr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use redis::{FromRedisValue, ParsingError};
 use serde_json::Value;
 

@@ -1,8 +1,9 @@
 //! Renews the lease of one exclusive queue, creates the queue again after a loss, and releases it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -65,7 +66,7 @@ impl<R: Registry> Heartbeat<R> {
 
     /// Starts the task, unless it runs. It ends with its runtime, and the source may have moved to another one.
     pub(super) fn keep_running(self: &Arc<Self>) {
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) && !self.stop.is_cancelled() {
             let heartbeat = Arc::clone(self);
             *task = Some(self.owners.tasks.spawn(async move {

@@ -4,7 +4,8 @@
 //! keeps them, unless another process has removed or replaced the queue.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{LOG, Ownership};
 
@@ -30,7 +31,7 @@ impl LiveOwners {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Ownership>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,10 @@
 //! The methods of [`Broker`].
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::activity::{self, Subscriptions};
 use super::admin::Settings;
@@ -17,7 +19,7 @@ use super::options::REQUEST_LIMIT;
 use super::record::Record;
 use super::replicas::Replicas;
 use super::selection::Selection;
-use super::threads::{TICK, lock};
+use super::threads::TICK;
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
 use crate::broker::{
@@ -68,7 +70,7 @@ impl Kafka {
     /// Warns once if a name such as `pay.dlq` is also that of a topic, which the user may mean.
     async fn warn_of_namesake(&self, queue: &str) {
         let is_open =
-            is_dead_letter_queue(queue) && topic_of(queue).is_ok() && !lock(&self.compared).contains(queue);
+            is_dead_letter_queue(queue) && topic_of(queue).is_ok() && !self.compared.lock().contains(queue);
         if !is_open {
             return;
         }
@@ -83,7 +85,7 @@ impl Kafka {
             // The call itself reports an outage.
             _ => return,
         }
-        lock(&self.compared).insert(queue.into());
+        self.compared.lock().insert(queue.into());
     }
 
     /// Returns the topics of a queue. A program without a group only publishes, and needs none for copies.

@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
@@ -23,7 +24,7 @@ use super::options::REQUEST_LIMIT;
 use super::packed::Packed;
 use super::record::Record;
 use super::signals::BadBatch;
-use super::threads::{TICK, lock};
+use super::threads::TICK;
 use crate::broker::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
@@ -57,7 +58,7 @@ impl Readers {
     /// Returns `None` if another task needs the consumer for long.
     fn wait_for_turn(&self) -> Option<Turn<'_>> {
         loop {
-            let (mut taken_at, now) = (lock(&self.taken_at), SystemClock.now());
+            let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
             match *taken_at {
                 Some(since) if after(since, TURN_LIMIT) <= now => return None,
                 Some(_) => drop(taken_at),
@@ -73,7 +74,7 @@ impl Readers {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        *lock(&self.0.taken_at) = None;
+        *self.0.taken_at.lock() = None;
     }
 }
 

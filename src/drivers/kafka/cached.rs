@@ -1,10 +1,12 @@
 //! Keeps a client for the next call, because hosted clusters limit connections and logins.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::threads::{Thread, Threads, end_here, lock};
+use parking_lot::Mutex;
+
+use super::threads::{Thread, Threads, end_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
@@ -40,18 +42,18 @@ impl<C: Send + Sync + 'static> Cached<C> {
         create: impl FnOnce() -> Result<Arc<C>>,
         serve: fn(&C),
     ) -> Result<Borrowed<'_, C>> {
-        let mut slot = lock(&self.0);
+        let mut slot = self.0.lock();
         if let Some(Slot { client, used_at, thread }) = &*slot
             && let Some(client) = client.upgrade().filter(|_| !thread.stopping().is_cancelled())
         {
-            *lock(used_at) = SystemClock.now();
+            *used_at.lock() = SystemClock.now();
             return Ok(Borrowed { cache: self, client });
         }
         let client = create()?;
         let used_at = Arc::new(Mutex::new(SystemClock.now()));
         let (owned, last_use) = (Arc::clone(&client), Arc::clone(&used_at));
         let thread = threads.spawn(move |stop| {
-            let is_needed = || SystemClock.now() < after(*lock(&last_use), LINGER);
+            let is_needed = || SystemClock.now() < after(*last_use.lock(), LINGER);
             while !stop.is_cancelled() && (is_needed() || Arc::strong_count(&owned) > 1) {
                 serve(&owned);
             }
@@ -66,7 +68,7 @@ impl<C: Send + Sync + 'static> Cached<C> {
 impl<C> Borrowed<'_, C> {
     /// Ends the client after the calls that use it. The next call gets a new one.
     pub(super) fn discard(&self) {
-        lock(&self.cache.0).take_if(|slot| slot.client.as_ptr() == Arc::as_ptr(&self.client));
+        self.cache.0.lock().take_if(|slot| slot.client.as_ptr() == Arc::as_ptr(&self.client));
     }
 }
 

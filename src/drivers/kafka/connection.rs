@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -24,7 +25,7 @@ use super::login::{EXTENSIONS, Login};
 use super::native::{Logs, set_token};
 use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
 use super::signals::Signals;
-use super::threads::{TICK, Threads, lock};
+use super::threads::{TICK, Threads};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
@@ -102,7 +103,7 @@ impl Cluster {
             return error;
         }
         let failure =
-            lock(&self.failure).clone().filter(|(_, at)| SystemClock.now() < after(*at, FAILURE_LIFETIME));
+            self.failure.lock().clone().filter(|(_, at)| SystemClock.now() < after(*at, FAILURE_LIFETIME));
         let fix = "check that the brokers are running, and that their `advertised.listeners` are reachable";
         let describe = |failure: &Error| {
             let text = failure.to_string();
@@ -123,14 +124,15 @@ impl Cluster {
 
     /// Notes that this broker has created or deleted a topic.
     pub(super) fn note_topic(&self, topic: &str, change: Change) {
-        let (mut changes, now) = (lock(&self.changes), SystemClock.now());
+        let (mut changes, now) = (self.changes.lock(), SystemClock.now());
         changes.retain(|_, (_, until)| now < *until);
         changes.insert(topic.into(), (change, after(now, PROPAGATION)));
     }
 
     /// Returns true if some brokers may not know yet of this change to a topic.
     pub(super) fn is_recent(&self, topic: &str, change: Change) -> bool {
-        lock(&self.changes)
+        self.changes
+            .lock()
             .get(topic)
             .is_some_and(|(last, until)| *last == change && SystemClock.now() < *until)
     }
@@ -148,7 +150,7 @@ impl Cluster {
     }
 
     fn warn_of_quota(&self, error: &Error) {
-        let (mut last, now) = (lock(&self.quota_warned_at), SystemClock.now());
+        let (mut last, now) = (self.quota_warned_at.lock(), SystemClock.now());
         if last.is_none_or(|last| after(last, WARNING_INTERVAL) <= now) {
             *last = Some(now);
             drop(last);
@@ -260,7 +262,7 @@ impl<T: Send + Sync> Context<T> {
     /// Returns the reason why no broker can be used. A wait for a quota counts only after [`QUOTA_PATIENCE`].
     pub(super) fn outage(&self) -> Option<Error> {
         let outage = self.outage.borrow().clone()?;
-        let since = lock(&self.connection).outage_since;
+        let since = self.connection.lock().outage_since;
         let is_recent = since.is_some_and(|since| SystemClock.now() < after(since, QUOTA_PATIENCE));
         (!(is_recent && self.waits_for_quota(&outage))).then_some(outage)
     }
@@ -295,26 +297,26 @@ impl<T: Send + Sync> Context<T> {
     }
 
     fn note_failure(&self, error: &Error) {
-        lock(&self.connection).failure = Some(error.clone());
-        *lock(&self.cluster.failure) = Some((error.clone(), SystemClock.now()));
+        self.connection.lock().failure = Some(error.clone());
+        *self.cluster.failure.lock() = Some((error.clone(), SystemClock.now()));
     }
 
     fn begin_outage(&self, error: Error) {
-        lock(&self.connection).closed_at = None;
-        lock(&self.connection).outage_since.get_or_insert(SystemClock.now());
+        self.connection.lock().closed_at = None;
+        self.connection.lock().outage_since.get_or_insert(SystemClock.now());
         self.outage.send_replace(Some(error.clone()));
-        let watch = lock(&self.connection).watch.take();
+        let watch = self.connection.lock().watch.take();
         watch.inspect(|watch| watch.lose(error));
     }
 
     fn begin_outage_of_all_brokers(&self) {
-        let failure = lock(&self.connection).failure.clone();
+        let failure = self.connection.lock().failure.clone();
         self.begin_outage(failure.unwrap_or_else(|| disconnected("all brokers are down")));
     }
 
     /// Notes that the client has no connection left. For a connected client, the next probe decides if that is an outage.
     fn note_last_close(&self) {
-        let mut connection = lock(&self.connection);
+        let mut connection = self.connection.lock();
         if connection.watch.is_some() && connection.closed_at.is_none() {
             connection.closed_at = Some(SystemClock.now());
         } else {
@@ -329,7 +331,7 @@ impl<T: Send + Sync> Context<T> {
         let topic = topic.unwrap_or("__consumer_offsets");
         let is_connected = client.fetch_metadata(Some(topic), RECONNECT_LIMIT / 3).is_ok();
         if is_connected {
-            lock(&self.connection).closed_at = None;
+            self.connection.lock().closed_at = None;
         } else if after(closed_at, RECONNECT_LIMIT) <= SystemClock.now() {
             self.begin_outage_of_all_brokers();
         }
@@ -339,7 +341,7 @@ impl<T: Send + Sync> Context<T> {
     /// Returns true if the client is connected. If that is not known, asks a broker for a topic, or for all of them.
     pub(super) fn probe(&self, client: &Client<Self>, purpose: &'static str, topic: Option<&str>) -> bool {
         let tries = {
-            let mut connection = lock(&self.connection);
+            let mut connection = self.connection.lock();
             if let Some(closed_at) = connection.closed_at {
                 drop(connection);
                 return self.reconnect(client, topic, closed_at);
@@ -359,7 +361,7 @@ impl<T: Send + Sync> Context<T> {
         let name = metadata.orig_broker_name().rsplit('/').nth(1).unwrap_or_default();
         let host = Host::parse(name).unwrap_or(Host { name: name.into(), port: None });
         let watch = Some(self.cluster.dialer.connected(purpose, &host.address(PORT)));
-        *lock(&self.connection) = Connection { watch, ..Connection::default() };
+        *self.connection.lock() = Connection { watch, ..Connection::default() };
         self.cluster.has_connected.store(true, Ordering::Relaxed);
         self.outage.send_replace(None);
         true
@@ -374,7 +376,7 @@ impl<T: Send + Sync> Context<T> {
     /// Gets the login again, if the broker has refused it.
     fn renew_login(&self, client: &Client<Self>) -> Result<()> {
         let Cluster { options, login, .. } = &*self.cluster;
-        if !lock(&self.connection).is_login_refused {
+        if !self.connection.lock().is_login_refused {
             return Ok(());
         }
         if options.sasl == Sasl::Token {
@@ -458,7 +460,7 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                     self.cluster.warn_of_quota(&error);
                 }
                 if error.kind() == ErrorKind::Unauthorized {
-                    lock(&self.connection).is_login_refused = true;
+                    self.connection.lock().is_login_refused = true;
                     self.cluster.login.forget_token();
                 }
                 if !error.is_transient() {

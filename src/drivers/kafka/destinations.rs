@@ -1,13 +1,14 @@
 //! Stores the retries and the dead letters of one queue, in the places that its source may use.
 
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::copies::Copies;
 use super::feed::Token;
 use super::names::{Role, Topic, Topics};
 use super::retries::Retries;
-use super::threads::lock;
 use crate::broker::Broker;
 use crate::clock::{SystemClock, within};
 use crate::engine::Action;
@@ -87,7 +88,7 @@ impl Destinations {
     /// Returns `Refused` if the engine must keep the retry.
     async fn retry(&self, copies: &Copies, message: &Message, delay: Duration) -> Result<()> {
         let topic @ Topic { role, .. } = self.topics.retries();
-        let refusal = lock(&self.refusal).clone();
+        let refusal = self.refusal.lock().clone();
         let written = match refusal {
             Some(refusal) => Err(refusal),
             None => copies.write(topic, &message.with_error_header(), delay).await,
@@ -99,7 +100,7 @@ impl Destinations {
             }
             _ => error,
         })?;
-        let retries = lock(&self.retries).upgrade();
+        let retries = self.retries.lock().upgrade();
         retries.inspect(|retries| retries.join());
         Ok(())
     }

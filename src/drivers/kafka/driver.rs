@@ -1,11 +1,12 @@
 //! Fetches and settles for the queues of a source.
 
 use std::iter::{empty, repeat_n};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use super::clients::Clients;
 use super::feed::{Room, Shares, Token};
@@ -14,7 +15,6 @@ use super::inputs::Inputs;
 use super::names::Role;
 use super::reading::Reading;
 use super::record::Record;
-use super::threads::lock;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
@@ -55,7 +55,7 @@ impl KafkaDriver {
 
     /// Returns `None` if no partition can hold up another.
     fn shares(&self, readings: &[Arc<Reading>]) -> Option<Shares> {
-        let limits = (*lock(&self.limits))?;
+        let limits = (*self.limits.lock())?;
         // The partitions of other members count, too, because a rebalance can bring them while the pool is full.
         let feeds = readings.iter().map(|reading| &reading.feed);
         let partitions =
@@ -155,7 +155,7 @@ impl BuiltinDriver for KafkaDriver {
         if fetched.is_empty() {
             self.inputs.health()?;
         } else {
-            *lock(&self.fetched_at) = SystemClock.now();
+            *self.fetched_at.lock() = SystemClock.now();
         }
         Ok(fetched)
     }
@@ -190,7 +190,7 @@ impl BuiltinDriver for KafkaDriver {
         if !is_first {
             self.inputs.refresh().await?;
         }
-        Ok(findings::find(&self.inputs, after(*lock(&self.fetched_at), QUIET) <= SystemClock.now()))
+        Ok(findings::find(&self.inputs, after(*self.fetched_at.lock(), QUIET) <= SystemClock.now()))
     }
 
     fn is_lost(&self, token: &Token) -> bool {
@@ -206,7 +206,7 @@ impl BuiltinDriver for KafkaDriver {
     }
 
     async fn prefetch(&self, credit: Credit) -> Result<()> {
-        *lock(&self.limits) = credit.limits.partitions;
+        *self.limits.lock() = credit.limits.partitions;
         Ok(())
     }
 

@@ -10,10 +10,11 @@ mod token;
 
 use std::iter::once;
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
@@ -28,7 +29,6 @@ use super::destinations::Destinations;
 use super::inspector::ByPartition;
 use super::message::Incoming;
 use super::names::Topic;
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -95,7 +95,7 @@ impl Feed {
     }
 
     pub(super) fn assignment(&self) -> MutexGuard<'_, Assignment> {
-        lock(&self.assignment)
+        self.assignment.lock()
     }
 
     pub(super) fn wake_driver(&self) {
@@ -112,7 +112,7 @@ impl Feed {
             let end = ends.get(&id).copied().unwrap_or(i64::MAX);
             let partition = Partition::new(Arc::downgrade(self), self.topic.role, id, checkpoint, end);
             assignment.partitions.insert(id, partition);
-            let mut identity = lock(&self.identity);
+            let mut identity = self.identity.lock();
             identity.sent_before_loss.remove(&id);
             identity.void_commits.remove(&id);
         }
@@ -123,7 +123,8 @@ impl Feed {
         self.assignment().partitions.retain(|id, partition| {
             let has_missed = is_gone(*id) && self.is_closed() && !partition.is_committed();
             self.has_missed_last_commit.fetch_or(has_missed, SeqCst);
-            lock(&self.identity)
+            self.identity
+                .lock()
                 .sent_before_loss
                 .extend(is_gone(*id).then_some((*id, partition.last_sent_offset)));
             !is_gone(*id)
@@ -230,7 +231,7 @@ impl Feed {
     }
 
     pub(super) fn fault(&self) -> Option<Error> {
-        lock(&self.fault).clone()
+        self.fault.lock().clone()
     }
 
     pub(super) fn repairs(&self) -> u32 {
@@ -245,9 +246,9 @@ impl Feed {
             self.skipped_partitions.store(0, SeqCst);
             let sent =
                 take(&mut assignment.partitions).into_iter().map(|(id, each)| (id, each.last_sent_offset));
-            lock(&self.identity).sent_before_loss.extend(sent);
+            self.identity.lock().sent_before_loss.extend(sent);
         }
-        *lock(&self.fault) = Some(error);
+        *self.fault.lock() = Some(error);
         self.wake_driver();
     }
 
@@ -256,7 +257,7 @@ impl Feed {
     /// Kafka deletes the commits of a topic with it. But a later commit of this member names only the topic, and would
     /// skip the first records of the new one. So the next commit must replace it.
     pub(super) fn identify(&self, id: Uuid) {
-        let (mut assignment, mut identity) = (self.assignment(), lock(&self.identity));
+        let (mut assignment, mut identity) = (self.assignment(), self.identity.lock());
         // A broker that is behind can still report an earlier id.
         if identity.ids.contains(&id) {
             return;
@@ -281,18 +282,18 @@ impl Feed {
 
     /// Returns true if the commit of one of these partitions may be from this member, and so for an earlier topic.
     pub(super) fn has_had(&self, partitions: &[i32]) -> bool {
-        partitions.iter().any(|id| lock(&self.identity).sent_before_loss.contains_key(id))
+        partitions.iter().any(|id| self.identity.lock().sent_before_loss.contains_key(id))
     }
 
     pub(super) fn repair(&self) {
-        if lock(&self.fault).take().is_some() {
+        if self.fault.lock().take().is_some() {
             self.repairs.fetch_add(1, SeqCst);
         }
     }
 
     /// Returns true if this member has committed the offset for an earlier topic with the same name.
     pub(super) fn is_void(&self, partition: i32, commit: &Checkpoint) -> bool {
-        lock(&self.identity).void_commits.get(&partition) == Some(&commit.offset())
+        self.identity.lock().void_commits.get(&partition) == Some(&commit.offset())
     }
 
     pub(super) fn is_closed(&self) -> bool {

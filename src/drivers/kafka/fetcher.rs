@@ -4,9 +4,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
@@ -21,7 +22,7 @@ use super::message::read;
 use super::names::{Role, Topic};
 use super::packed::{Block, Packed};
 use super::signals::{BadBatch, Rewrite};
-use super::threads::{TICK, Thread, lock, panicked, pause};
+use super::threads::{TICK, Thread, panicked, pause};
 use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -62,10 +63,10 @@ impl Fetchers {
         main: &Topic,
         feed: &Arc<Feed>,
     ) -> Result<Arc<Fetcher>> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|fetcher| fetcher.strong_count() > 0);
         for fetcher in all.iter().filter_map(Weak::upgrade) {
-            let mut feeds = lock(&fetcher.shared.feeds);
+            let mut feeds = fetcher.shared.feeds.lock();
             let is_rival = |other: &Arc<Feed>| other.topic.name == feed.topic.name && !other.is_closed();
             if fetcher.shared.main.group == main.group
                 && !fetcher.thread.has_ended()
@@ -88,7 +89,7 @@ impl Fetchers {
 impl Fetcher {
     /// Returns the reason why no records arrive.
     pub(super) fn health(&self) -> Result<()> {
-        match (self.thread.has_ended(), lock(&self.shared.failure).clone()) {
+        match (self.thread.has_ended(), self.shared.failure.lock().clone()) {
             (true, failure) => Err(failure.unwrap_or_else(panicked).with_transient(false)),
             (false, failure) => failure.map_or(Ok(()), |error| Err(error.with_transient(true))),
         }
@@ -103,9 +104,9 @@ impl Fetcher {
 impl Shared {
     fn report(&self, failure: Option<Error>) {
         let is_failure = failure.is_some();
-        *lock(&self.failure) = failure;
+        *self.failure.lock() = failure;
         if is_failure {
-            lock(&self.feeds).iter().for_each(|feed| feed.wake_driver());
+            self.feeds.lock().iter().for_each(|feed| feed.wake_driver());
         }
     }
 }
@@ -127,7 +128,7 @@ fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
                 let diverted = consumer.context().logs.divert(consumer.client(), || session.run(stop));
                 diverted.map_err(|error| Request::read("receive", &shared.main).failed(error))?
             });
-        for feed in lock(&shared.feeds).iter() {
+        for feed in shared.feeds.lock().iter() {
             feed.assignment().partitions.values_mut().for_each(|partition| partition.flow = Flow::Stopped);
         }
         if let Err(error) = fetched {
@@ -202,7 +203,7 @@ impl Session<'_> {
     /// Starts, pauses, resumes and stops partitions, as their feeds need it.
     fn follow_feeds(&mut self) -> Result<()> {
         let consumer = self.consumer;
-        let mut feeds = lock(&self.shared.feeds);
+        let mut feeds = self.shared.feeds.lock();
         feeds.retain(|feed| !feed.is_closed());
         // A closed feed makes way for the next one with its topic below.
         let new = feeds.iter().filter(|feed| !self.topics.contains_key(&feed.topic.name));

@@ -7,7 +7,6 @@ use super::feed::{Feed, Partition};
 use super::inputs::Inputs;
 use super::names::Topic;
 use super::reading::Reading;
-use super::threads::lock;
 use crate::engine::Findings;
 
 const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
@@ -28,7 +27,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         Some(format!("partitions {partitions:?} of topic {topic:?} {cause}"))
     };
 
-    let refusal = lock(&inputs.refusal).clone();
+    let refusal = inputs.refusal.lock().clone();
     let fault = all.iter().find_map(|input| input.health().err()).filter(|_| inputs.health().is_ok());
     let blockages = [
         (
@@ -38,7 +37,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         ("topic", fault.map(|error| format!("one of the source's topics cannot be consumed: {error}"))),
         ("corrupt", about_corruption(&readings, describe_corruption)),
         ("gaps", about_partitions(GAPS, |feed| feed.partitions_that(Partition::has_too_many_gaps))),
-        ("withheld", about_partitions(WITHHELD, |feed| lock(&feed.withheld).clone())),
+        ("withheld", about_partitions(WITHHELD, |feed| feed.withheld.lock().clone())),
     ];
     for (subject, text) in blockages {
         match text {
@@ -68,7 +67,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     }
     let refused = all.iter().find_map(|input| {
         let destinations = input.destinations();
-        let error = lock(&destinations.refusal).clone()?;
+        let error = destinations.refusal.lock().clone()?;
         Some((destinations.topics.retries().name.clone(), error))
     });
     if let Some((topic, error)) = refused {

@@ -16,7 +16,7 @@ use super::inspector::{Inspector, without};
 use super::names::{Role, Topic, Topics};
 use super::reading::Reading;
 use super::retries::Retries;
-use super::threads::{TICK, lock};
+use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::Result;
 use crate::source::SourceOptions;
@@ -158,7 +158,7 @@ impl Input {
     /// Finds out if retries that wait in the process can use their topic now.
     pub(super) async fn check_retries(&self) -> Result<()> {
         let destinations = self.destinations();
-        if lock(&destinations.refusal).is_none() {
+        if destinations.refusal.lock().is_none() {
             return Ok(());
         }
         let rights = check_retries(&self.clients, destinations.topics.retries()).await;
@@ -174,9 +174,9 @@ impl Input {
             && self.retries.get().is_none()
         {
             let retries = Retries::watch(&self.clients, [main, retries], destinations, &self.arrived)?;
-            *lock(&destinations.retries) = Arc::downgrade(self.retries.get_or_init(|| retries));
+            *destinations.retries.lock() = Arc::downgrade(self.retries.get_or_init(|| retries));
         }
-        *lock(&destinations.refusal) = rights.refusal();
+        *destinations.refusal.lock() = rights.refusal();
         Ok(())
     }
 

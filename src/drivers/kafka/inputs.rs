@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::mem::take;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::checks::is_missing;
@@ -14,7 +15,6 @@ use super::clients::Clients;
 use super::input::{Checked, Input};
 use super::reading::Reading;
 use super::selection::Selection;
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::SourceOptions;
@@ -72,7 +72,7 @@ impl Inputs {
     fn treat_as_running(&self, mut checked: Vec<Result<Checked>>) -> Vec<Result<Checked>> {
         if checked.iter().any(Result::is_ok) {
             let refused = checked.extract_if(.., |queue| queue.as_ref().is_err_and(is_missing));
-            *lock(&self.refusal) = refused.last().and_then(Result::err);
+            *self.refusal.lock() = refused.last().and_then(Result::err);
         }
         let is_per_partition = self.clients.cluster.options.is_latest_per_partition;
         if !is_per_partition && checked.iter().flatten().any(Checked::skips_nothing) {
@@ -91,13 +91,13 @@ impl Inputs {
     }
 
     fn start(&self, queue: Checked) -> Result<()> {
-        let (input, mut all) = (queue.start(&self.clients, &self.arrived)?, lock(&self.all));
+        let (input, mut all) = (queue.start(&self.clients, &self.arrived)?, self.all.lock());
         *all = all.iter().cloned().chain([Arc::new(input)]).collect();
         Ok(())
     }
 
     pub(super) fn all(&self) -> Arc<[Arc<Input>]> {
-        Arc::clone(&lock(&self.all))
+        Arc::clone(&self.all.lock())
     }
 
     pub(super) fn readings(&self) -> Vec<Arc<Reading>> {
@@ -117,14 +117,14 @@ impl Inputs {
 
     /// Asks the cluster for new topics and new permissions, if that is due.
     pub(super) async fn refresh(&self) -> Result<()> {
-        let due = after(*lock(&self.refreshed_at), self.clients.cluster.options.refresh_interval());
+        let due = after(*self.refreshed_at.lock(), self.clients.cluster.options.refresh_interval());
         if SystemClock.now() < due {
             return Ok(());
         }
         if self.has_pattern() {
             self.follow_pattern().await?;
         }
-        *lock(&self.refreshed_at) = SystemClock.now();
+        *self.refreshed_at.lock() = SystemClock.now();
         let inputs = self.all();
         let checks = Vec::from_iter(inputs.iter().map(|input| input.check_retries()));
         stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).try_collect().await
@@ -135,7 +135,7 @@ impl Inputs {
         let is_gone =
             |input: &Input| input.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound);
         let all = self.all();
-        *lock(&self.all) =
+        *self.all.lock() =
             all.iter().filter(|input| new.remove(&input.queue) || !is_gone(input)).cloned().collect();
 
         let _opening = self.clients.members.opening();
@@ -147,13 +147,13 @@ impl Inputs {
         };
         let refusals: Vec<_> =
             stream::iter(new).map(add).buffer_unordered(CONCURRENT_CHECKS).try_collect().await?;
-        *lock(&self.refusal) = refusals.into_iter().flatten().next();
+        *self.refusal.lock() = refusals.into_iter().flatten().next();
         Ok(())
     }
 
     pub(super) async fn close(&self) -> Result<()> {
         // The shared clients end with their last source, also if the program keeps a closed one.
-        let inputs = take(&mut *lock(&self.all));
+        let inputs = take(&mut *self.all.lock());
         join_all(inputs.iter().map(|input| input.close())).await.into_iter().collect()
     }
 }

@@ -4,12 +4,12 @@
 //! accepts no settings of our own on a topic, and deletes the commits of an idle group.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::clients::Clients;
 use super::names::{Role, marker_of};
-use super::threads::lock;
 use crate::error::{ErrorKind, Result};
 
 /// The topics for which this program has called `create_keyed_queue`. Its user may be unable to create or see their markers.
@@ -18,18 +18,18 @@ pub(super) struct KeyedTopics(Mutex<HashSet<String>>);
 
 impl KeyedTopics {
     pub(super) fn insert(&self, topic: &str) {
-        lock(&self.0).insert(topic.into());
+        self.0.lock().insert(topic.into());
     }
 
     pub(super) fn remove(&self, topic: &str) {
-        lock(&self.0).remove(topic);
+        self.0.lock().remove(topic);
     }
 }
 
 impl Clients {
     /// Returns true if the topic is known to be a keyed queue.
     pub(super) async fn is_keyed(&self, topic: &str) -> Result<bool> {
-        if lock(&self.keyed.0).contains(topic) {
+        if self.keyed.0.lock().contains(topic) {
             return Ok(true);
         }
         let marker = marker_of(topic);

@@ -2,16 +2,16 @@
 
 use std::ffi::CString;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::message::millis;
 use super::options::Sasl;
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 use crate::connection::Credentials;
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -98,7 +98,7 @@ impl Login {
     fn note_use(&self, expires_at: SystemTime, now: SystemTime) {
         let last_use = now + CLIENT_LIFETIME + LIMIT;
         if expires_at < last_use {
-            let mut overdue = lock(&self.overdue);
+            let mut overdue = self.overdue.lock();
             let earlier = overdue.take().filter(|earlier| now < earlier.end);
             *overdue = Some(earlier.map_or(expires_at, |earlier| earlier.start.min(expires_at))..last_use);
         }
@@ -107,15 +107,15 @@ impl Login {
     /// Returns true if a login may have had an expired token. librdkafka asks for the next one only shortly before the end,
     /// or up to a second later.
     pub(super) fn may_have_expired(&self) -> bool {
-        lock(&self.overdue).as_ref().is_some_and(|overdue| overdue.contains(&SystemClock.wall()))
+        self.overdue.lock().as_ref().is_some_and(|overdue| overdue.contains(&SystemClock.wall()))
     }
 
     pub(super) fn forget_token(&self) {
-        *lock(&self.token) = None;
+        *self.token.lock() = None;
     }
 
     fn valid_token(&self) -> Result<Token> {
-        let (mut cached, now) = (lock(&self.token), SystemClock.wall());
+        let (mut cached, now) = (self.token.lock(), SystemClock.wall());
         let last = cached.clone().filter(|token| now < token.expires_at);
         if let Some(token) = last.as_ref().filter(|token| now < token.renew_at) {
             return Ok(token.clone());
@@ -124,7 +124,7 @@ impl Login {
         *cached = last.clone().map(|token| Token { renew_at: now + LIMIT, ..token });
         drop(cached);
         match (self.new_token(now), last) {
-            (Ok(token), _) => Ok(lock(&self.token).insert(token).clone()),
+            (Ok(token), _) => Ok(self.token.lock().insert(token).clone()),
             (Err(error), None) => Err(error),
             (Err(error), Some(last)) => {
                 tracing::warn!(

@@ -11,9 +11,10 @@ mod session;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::committer::Requests;
@@ -21,7 +22,7 @@ use super::LOG;
 use super::clients::Clients;
 use super::feed::Feed;
 use super::names::{Role, Topic};
-use super::threads::{Thread, lock, panicked};
+use super::threads::{Thread, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -90,7 +91,7 @@ impl Members {
     }
 
     pub(super) fn set_session_timeout(&self, group: &str, timeout: Duration) {
-        lock(&self.session_timeouts).insert(group.into(), timeout);
+        self.session_timeouts.lock().insert(group.into(), timeout);
     }
 
     /// Returns the member that serves `feed` until that is closed.
@@ -98,14 +99,14 @@ impl Members {
         let options = &clients.cluster.options;
         let topic = &feed.topic;
         let now = SystemClock.now();
-        let mut all = lock(&self.all);
+        let mut all = self.all.lock();
         all.retain(|member| member.strong_count() > 0);
         // The id of a static member has the name of its topic.
         let is_shared = topic.role == Role::Main && !options.is_static(topic);
         let mut siblings = Vec::from_iter(all.iter().filter_map(Weak::upgrade));
         siblings.retain(|member| is_shared && member.could_serve(topic));
         if let Some(member) = choose(&siblings, feed, options.max_members) {
-            let mut roster = lock(&member.shared.roster);
+            let mut roster = member.shared.roster.lock();
             // Its last source can have closed meanwhile.
             if roster.attached > 0 {
                 roster.feeds.push(Arc::clone(feed));
@@ -123,7 +124,9 @@ impl Members {
             commits: Requests::default(),
             revoking_since: Mutex::default(),
             resigns: false.into(),
-            session_timeout: lock(&self.session_timeouts)
+            session_timeout: self
+                .session_timeouts
+                .lock()
                 .get(&topic.group)
                 .copied()
                 .unwrap_or(options.session_timeout()),
@@ -156,7 +159,7 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
         "the topic shares a group member with other topics, so its partitions may be spread unevenly across \
          processes; for an even spread, raise `max_members` in the URL"
     );
-    members.iter().min_by_key(|member| lock(&member.shared.roster).attached)
+    members.iter().min_by_key(|member| member.shared.roster.lock().attached)
 }
 
 impl Drop for Opening<'_> {
@@ -167,7 +170,7 @@ impl Drop for Opening<'_> {
 
 impl Shared {
     fn feeds(&self) -> Vec<Arc<Feed>> {
-        lock(&self.roster).feeds.clone()
+        self.roster.lock().feeds.clone()
     }
 
     fn failure(&self) -> Option<Error> {
@@ -187,7 +190,7 @@ impl Shared {
 
     /// Returns an error if the session is held up by a commit that gets no reply.
     fn stalled_revocation(&self) -> Option<Error> {
-        let waited = SystemClock.now().saturating_duration_since((*lock(&self.revoking_since))?);
+        let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
         (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
     }
 
@@ -204,7 +207,7 @@ impl Shared {
 
 impl Member {
     fn could_serve(&self, topic: &Topic) -> bool {
-        let roster = lock(&self.shared.roster);
+        let roster = self.shared.roster.lock();
         self.shared.first.group == topic.group
             && roster.attached > 0
             && roster.feeds.iter().all(|feed| feed.topic.name != topic.name)
@@ -258,12 +261,12 @@ impl Member {
 
     /// Returns the error of the last commit.
     pub(super) fn commit_failure(&self) -> Option<Error> {
-        lock(&self.shared.commits.failure).clone()
+        self.shared.commits.failure.lock().clone()
     }
 
     /// Notes that one of its feeds is closed. Returns true if it was the last one.
     pub(super) fn detach(&self) -> bool {
-        let mut roster = lock(&self.shared.roster);
+        let mut roster = self.shared.roster.lock();
         (roster.changed_at, roster.attached) = (SystemClock.now(), roster.attached.saturating_sub(1));
         roster.attached == 0
     }

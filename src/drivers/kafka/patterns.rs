@@ -4,8 +4,9 @@
 //! record decide. While such a topic is empty, there is nothing to read, so each search looks again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use regex_lite::Regex;
 
 use super::LOG;
@@ -14,7 +15,6 @@ use super::clients::Clients;
 use super::inspector::Inspector;
 use super::names::{Role, Topic};
 use super::selection::namesakes;
-use super::threads::lock;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
 
@@ -29,18 +29,18 @@ pub(super) struct Patterns {
 
 impl Patterns {
     fn is_first_mention(&self, topic: &str) -> bool {
-        lock(&self.left_out).insert(topic.into())
+        self.left_out.lock().insert(topic.into())
     }
 
     /// Returns true if a topic with the name of one for retries has other records. Blocks.
     fn is_queue(&self, inspector: Inspector<'_>, name: &str, group: &str) -> Result<bool> {
-        if let Some(has_copies) = lock(&self.has_copies).get(name) {
+        if let Some(has_copies) = self.has_copies.lock().get(name) {
             return Ok(!has_copies);
         }
         let topic = Topic { name: name.into(), role: Role::Main, group: group.into(), owner: String::new() };
         match (Reader { inspector: inspector.once(), topic: &topic }).starts_with_copy() {
             Ok(Some(has_copies)) => {
-                lock(&self.has_copies).insert(name.into(), has_copies);
+                self.has_copies.lock().insert(name.into(), has_copies);
                 return Ok(!has_copies);
             }
             Ok(None) => {}
@@ -67,7 +67,7 @@ pub(super) async fn find(
 ) -> Result<BTreeSet<String>> {
     let names = &clients.cluster.options.names;
     let topics = clients.publisher.list_topics().await?;
-    lock(&clients.patterns.has_copies).retain(|topic, _| topics.contains(topic));
+    clients.patterns.has_copies.lock().retain(|topic, _| topics.contains(topic));
     for topic in
         namesakes(pattern, &topics).into_iter().filter(|topic| clients.patterns.is_first_mention(topic))
     {

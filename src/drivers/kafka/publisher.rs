@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
@@ -21,7 +22,7 @@ use super::message::Outgoing;
 use super::names::Role;
 use super::native::skip_linger;
 use super::options::DEFAULT_LINGER_MS;
-use super::threads::{TICK, Thread, end_here, lock};
+use super::threads::{TICK, Thread, end_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::connecting::reconnect::{Link, Reconnecting};
 use crate::drivers::publishing::gate::{OnOutage, Route};
@@ -83,7 +84,7 @@ impl Destination {
     /// Returns `None` while earlier records wait for a search, because the next one must not overtake them.
     fn known_partitions(&self) -> Option<i32> {
         let _turn = self.search.try_lock().ok()?;
-        *lock(&self.partitions)
+        *self.partitions.lock()
     }
 }
 
@@ -213,7 +214,7 @@ impl Producer {
 
     pub(super) fn forget(&self, topic: &str) {
         if let Some(connection) = self.connection.current() {
-            *lock(&connection.destination(topic).partitions) = None;
+            *connection.destination(topic).partitions.lock() = None;
         }
     }
 
@@ -247,7 +248,7 @@ impl Connection {
     }
 
     fn destination(&self, topic: &str) -> Arc<Destination> {
-        let mut topics = lock(&self.topics);
+        let mut topics = self.topics.lock();
         match topics.get(topic) {
             Some(known) => Arc::clone(known),
             None => Arc::clone(topics.entry(topic.into()).or_default()),
@@ -270,7 +271,7 @@ impl Connection {
         let mut failure = destination.search.lock().await;
         self.thread.stopping().run_until_cancelled(self.context.until_connected()).await;
         self.client()?;
-        let known = *lock(&destination.partitions);
+        let known = *destination.partitions.lock();
         let partitions = match (known, &*failure) {
             (Some(partitions), _) => partitions,
             // One request serves all records that waited before it.
@@ -278,7 +279,7 @@ impl Connection {
             (None, _) => {
                 let (asked_at, found) = (SystemClock.now(), self.look_up(topic, role, "Write").await);
                 *failure = found.clone().err().map(|error| (error, asked_at));
-                *lock(&destination.partitions).insert(found?)
+                *destination.partitions.lock().insert(found?)
             }
         };
         Ok(partitions)

@@ -5,9 +5,10 @@
 //! [second group](Topic::backup), which never has one.
 
 use std::mem::replace;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::LOG;
@@ -19,7 +20,6 @@ use super::inspector::{ByPartition, Inspector, without};
 use super::names::Topic;
 use super::options::RENEWAL_INTERVAL;
 use super::reading::Reading;
-use super::threads::lock;
 use super::watcher::Watcher;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -80,7 +80,7 @@ impl Retries {
     }
 
     pub(super) fn reading(&self) -> Option<Arc<Reading>> {
-        match &*lock(&self.state) {
+        match &*self.state.lock() {
             State::Reading(reading) => Some(Arc::clone(reading)),
             State::Waiting | State::Closed => None,
         }
@@ -89,12 +89,12 @@ impl Retries {
     /// Returns the reason why no retries arrive.
     pub(super) fn health(&self) -> Result<()> {
         self.reading().map_or(Ok(()), |reading| reading.health())?;
-        lock(&self.fault).clone().map_or(Ok(()), |error| Err(error.with_transient(true)))
+        self.fault.lock().clone().map_or(Ok(()), |error| Err(error.with_transient(true)))
     }
 
     /// Joins the group, unless the source has done so, or is closed.
     pub(super) fn join(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if matches!(*state, State::Waiting) {
             let feed = Feed::new(&self.topic, CLASSES as usize, &self.destinations, &self.arrived);
             match Reading::start(&self.clients, &self.main, feed) {
@@ -106,19 +106,19 @@ impl Retries {
     }
 
     pub(super) async fn close(&self) -> Result<()> {
-        let last = replace(&mut *lock(&self.state), State::Closed);
+        let last = replace(&mut *self.state.lock(), State::Closed);
         if let State::Reading(reading) = last { reading.close().await } else { Ok(()) }
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(*lock(&self.state), State::Closed)
+        matches!(*self.state.lock(), State::Closed)
     }
 
     fn report(&self, fault: Option<Error>) {
         if fault.is_some() {
             self.arrived.notify_one();
         }
-        *lock(&self.fault) = fault;
+        *self.fault.lock() = fault;
     }
 
     /// Finds the partitions again if that is due. Blocks.
@@ -202,7 +202,7 @@ impl Retries {
     }
 
     fn leave(&self, reading: &Reading) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if matches!(*state, State::Reading(_)) && reading.feed.close_if_idle() {
             reading.member.resign();
             *state = State::Waiting;

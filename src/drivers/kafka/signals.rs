@@ -3,13 +3,12 @@
 //! A fetcher reads the lines before it passes on the records that it has polled. Tests on real brokers show that each line still has its form.
 
 use std::mem::take;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 
 /// The values of the setting `debug` that turn on these lines, for a member of each protocol and for a fetcher.
@@ -54,45 +53,45 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn note(&self, facility: &str, text: &str) {
         match facility {
-            "METADATA" => lock(&self.rewrites).extend(read_new_id(text)),
+            "METADATA" => self.rewrites.lock().extend(read_new_id(text)),
             "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
             "SESSTMOUT" => self.lacks_session.store(true, Ordering::Relaxed),
             "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat response received") => {
-                *lock(&self.last_heartbeat) = Some(SystemClock.now());
+                *self.last_heartbeat.lock() = Some(SystemClock.now());
                 self.heartbeats.fetch_add(1, Ordering::Relaxed);
             }
             "REJOIN" => self.is_joining.store(true, Ordering::Relaxed),
             "JOIN" if text.contains("Joining group") => {
                 self.is_joining.store(true, Ordering::Relaxed);
-                *lock(&self.last_join) = Some(SystemClock.now());
+                *self.last_join.lock() = Some(SystemClock.now());
                 self.lacks_session.store(false, Ordering::Relaxed);
             }
             "LEAVE" => self.waits_to_leave.store(false, Ordering::Relaxed),
             // The driver never seeks, so this is the client's response to a truncation.
-            "CONSUMER" => lock(&self.rewrites).extend(read_seek(text)),
+            "CONSUMER" => self.rewrites.lock().extend(read_seek(text)),
             _ => {}
         }
     }
 
     pub(super) fn note_reset(&self, text: &str) {
-        lock(&self.resets).push(text.into());
+        self.resets.lock().push(text.into());
     }
 
     /// Returns the lines about offsets that were out of range. After a bad batch, the client asks for random offsets.
     pub(super) fn take_resets(&self) -> Vec<String> {
-        let resets = take(&mut *lock(&self.resets));
-        if lock(&self.bad_batch).is_some() { Vec::new() } else { resets }
+        let resets = take(&mut *self.resets.lock());
+        if self.bad_batch.lock().is_some() { Vec::new() } else { resets }
     }
 
     /// Keeps the text of an error, because the poll returns only its code.
     pub(super) fn note_error(&self, code: Code, reason: &str) {
         let is_undecodable = matches!(code, Code::BadMessage | Code::BadCompression | Code::NotImplemented);
-        *lock(&self.bad_batch) = read_bad_batch(reason).filter(|_| is_undecodable);
+        *self.bad_batch.lock() = read_bad_batch(reason).filter(|_| is_undecodable);
     }
 
     /// Returns the batch that has caused the error of the last poll.
     pub(super) fn take_bad_batch(&self) -> Option<BadBatch> {
-        lock(&self.bad_batch).take()
+        self.bad_batch.lock().take()
     }
 
     /// Returns true while the consumer has unsubscribed, and must finish a rebalance before it can leave its group.
@@ -102,7 +101,7 @@ impl Signals {
 
     /// Returns the time since the consumer has sent a join of the classic protocol.
     pub(super) fn time_since_join(&self) -> Duration {
-        lock(&self.last_join).map_or(Duration::MAX, |at| SystemClock.now() - at)
+        self.last_join.lock().map_or(Duration::MAX, |at| SystemClock.now() - at)
     }
 
     /// Returns true from the decision to join with the classic protocol until [the assignment](Self::note_assignment).
@@ -120,7 +119,7 @@ impl Signals {
     }
 
     pub(super) fn time_since_heartbeat(&self) -> Option<Duration> {
-        lock(&self.last_heartbeat).map(|at| SystemClock.now() - at)
+        self.last_heartbeat.lock().map(|at| SystemClock.now() - at)
     }
 
     /// Returns true from the end of a session until the next join. The consumer has no member id in that time.
@@ -130,7 +129,7 @@ impl Signals {
 
     /// Returns the rewrites since the last call, each with its topic.
     pub(super) fn take_rewrites(&self) -> Vec<(String, Rewrite)> {
-        take(&mut lock(&self.rewrites))
+        take(&mut self.rewrites.lock())
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use super::feed::Feed;
 use super::inspector::{ByPartition, Inspector};
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
@@ -46,7 +45,7 @@ impl Stalls {
                 withheld.extend((after(first, LIMIT) <= now).then_some(id));
                 since.insert(key, first);
             }
-            *lock(&feed.withheld) = withheld;
+            *feed.withheld.lock() = withheld;
         }
         self.since = since;
         Ok(())

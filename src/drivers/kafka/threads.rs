@@ -2,7 +2,7 @@
 //!
 //! The pool of tokio does not fit, because a runtime waits for it when it ends, and a broker may be silent.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -126,10 +126,6 @@ pub(super) fn pause(time: Duration, stop: &CancellationToken) {
     while let Some(left) = end.checked_duration_since(SystemClock.now()).filter(|_| !stop.is_cancelled()) {
         std::thread::park_timeout(left.min(TICK));
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn cannot_spawn(error: std::io::Error) -> Error {

@@ -3,13 +3,14 @@
 //! A topic deletes records by their timestamps. So an old one could delete a copy before any consumer has read it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::admin::{Admin, Settings};
 use super::connection::Cluster;
-use super::threads::lock;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
 
@@ -28,7 +29,7 @@ impl Timestamps {
     /// Returns true if a record with this timestamp has at least half of the retention of the topic before it.
     pub(super) async fn can_keep(&self, cluster: &Arc<Cluster>, topic: &str, timestamp: SystemTime) -> bool {
         let _turn = self.turn.lock().await;
-        let known = lock(&self.limits).get(topic).copied().filter(|(_, until)| SystemClock.now() < *until);
+        let known = self.limits.lock().get(topic).copied().filter(|(_, until)| SystemClock.now() < *until);
         let limit = match known {
             Some((limit, _)) => limit,
             None => {
@@ -46,7 +47,7 @@ impl Timestamps {
                         Duration::ZERO
                     }
                 };
-                lock(&self.limits).insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
+                self.limits.lock().insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
                 limit
             }
         };

@@ -1,9 +1,10 @@
 //! Looks at the topics of all sources, on one thread: finds the faults and stalls of feeds, and retries that no member reads.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::clients::Clients;
@@ -11,7 +12,7 @@ use super::feed::Feed;
 use super::inspector::Inspector;
 use super::retries::{Retries, Survey};
 use super::stalls::Stalls;
-use super::threads::{Thread, lock};
+use super::threads::Thread;
 use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
@@ -36,7 +37,7 @@ struct Subjects {
 impl Watcher {
     /// Returns the watcher of a broker, and starts it if necessary.
     pub(super) fn get(clients: &Arc<Clients>) -> Result<Arc<Self>> {
-        let mut slot = lock(&clients.watcher);
+        let mut slot = clients.watcher.lock();
         if let Some(watcher) = slot.upgrade().filter(|watcher| !watcher.thread.has_ended()) {
             return Ok(watcher);
         }
@@ -49,11 +50,11 @@ impl Watcher {
     }
 
     pub(super) fn watch_feed(&self, feed: &Arc<Feed>) {
-        lock(&self.subjects.feeds).push(Arc::downgrade(feed));
+        self.subjects.feeds.lock().push(Arc::downgrade(feed));
     }
 
     pub(super) fn watch_retries(&self, retries: &Arc<Retries>) {
-        lock(&self.subjects.new_retries).push(Arc::downgrade(retries));
+        self.subjects.new_retries.lock().push(Arc::downgrade(retries));
         self.expect_retries();
     }
 
@@ -69,7 +70,7 @@ fn run(clients: &Clients, subjects: &Subjects, stop: &CancellationToken) {
     let (mut surveys, mut survey_at, mut stalls) = (Vec::new(), SystemClock.now(), Stalls::default());
     while !stop.is_cancelled() {
         let feeds: Vec<_> = {
-            let mut feeds = lock(&subjects.feeds);
+            let mut feeds = subjects.feeds.lock();
             feeds.retain(|feed| feed.upgrade().is_some_and(|feed| !feed.is_closed()));
             feeds.iter().filter_map(Weak::upgrade).collect()
         };
@@ -79,7 +80,7 @@ fn run(clients: &Clients, subjects: &Subjects, stop: &CancellationToken) {
             result = result.and(corruption::review(inspector, feed));
         }
         if subjects.expects_retries.swap(false, SeqCst) || survey_at <= SystemClock.now() {
-            surveys.extend(lock(&subjects.new_retries).drain(..).map(|retries| (retries, Survey::default())));
+            surveys.extend(subjects.new_retries.lock().drain(..).map(|retries| (retries, Survey::default())));
             result = result.and(survey(inspector, &mut surveys));
             survey_at = after(SystemClock.now(), RETRY_INTERVAL);
         }

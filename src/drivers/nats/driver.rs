@@ -1,10 +1,11 @@
 //! Fetches and settles the messages of one queue.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::connection::Session;
@@ -12,7 +13,7 @@ use super::gaps::Gaps;
 use super::look::Lookout;
 use super::names::Names;
 use super::pull::LONG_WAIT;
-use super::receiver::{Receiver, Token, lock};
+use super::receiver::{Receiver, Token};
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::connecting::reconnect::Reconnecting;
@@ -62,7 +63,7 @@ impl NatsDriver {
     }
 
     async fn transfer(&self, limits: Fetch) -> Result<Vec<(Message, Token)>> {
-        let unfinished = lock(&self.unfinished).take().filter(|(_, end)| SystemClock.now() < *end);
+        let unfinished = self.unfinished.lock().take().filter(|(_, end)| SystemClock.now() < *end);
         let (mut transfer, is_resumed): (Transfer, _) = match unfinished {
             Some((transfer, _)) => (transfer, true),
             None => {
@@ -71,7 +72,7 @@ impl NatsDriver {
             }
         };
         let Some(fetched) = within(&SystemClock, FETCH_LIMIT, &mut transfer).await else {
-            *lock(&self.unfinished) = Some((transfer, after(SystemClock.now(), RESUME_LIMIT)));
+            *self.unfinished.lock() = Some((transfer, after(SystemClock.now(), RESUME_LIMIT)));
             return Ok(Vec::new());
         };
         let messages = fetched?;
@@ -79,11 +80,11 @@ impl NatsDriver {
         if is_resumed && let Some(session) = self.connection.current() {
             for (_, token) in &messages {
                 drop(session.send("receive", token.frame.reply.clone(), b"", b"+WPI"));
-                *lock(&token.leased_at) = SystemClock.now();
+                *token.leased_at.lock() = SystemClock.now();
             }
         }
         if self.receiver.is_ordered.load(Ordering::Relaxed) {
-            let mut gaps = lock(&self.gaps);
+            let mut gaps = self.gaps.lock();
             messages.iter().for_each(|(_, token)| gaps.note(token));
         }
         let ends_with_redelivery = messages.last().is_some_and(|(last, _)| last.attempt() > 1);
@@ -125,7 +126,7 @@ impl BuiltinDriver for NatsDriver {
             .with_exact_attempts(BrokerFacts::NATS.has_exact_attempts)
             .with_retries_overtake(true);
         SourceFacts {
-            retry_limits: RetryLimits { retention: *lock(&self.receiver.max_age), ..RetryLimits::NONE },
+            retry_limits: RetryLimits { retention: *self.receiver.max_age.lock(), ..RetryLimits::NONE },
             poll_interval: LONG_WAIT * 2,
             looks: true,
             lost_connections: self.connection.lost_connections(),
@@ -145,9 +146,9 @@ impl BuiltinDriver for NatsDriver {
         let (session, now) = (self.connection.get().await?, SystemClock.now());
         self.check_order(batch);
         let checks_naks =
-            *lock(&self.next_nak_check) <= now && batch.iter().any(|(_, action)| is_nak(action));
+            *self.next_nak_check.lock() <= now && batch.iter().any(|(_, action)| is_nak(action));
         if checks_naks {
-            *lock(&self.next_nak_check) = after(now, NAK_CHECK_GAP);
+            *self.next_nak_check.lock() = after(now, NAK_CHECK_GAP);
         }
         Settler { session: &session, receiver: &self.receiver, checks_naks }.settle(batch).await
     }
@@ -162,11 +163,11 @@ impl BuiltinDriver for NatsDriver {
 
     /// Needs no pause after an error, because each fetch waits for messages, and reports a fault that lasts.
     async fn has_rivals(&self, _: usize) -> Result<bool> {
-        Ok(lock(&self.gaps).has_any)
+        Ok(self.gaps.lock().has_any)
     }
 
     async fn wait(&self) {
-        if lock(&self.unfinished).is_some() {
+        if self.unfinished.lock().is_some() {
             return;
         }
         if let Err(error) = async { self.receiver.watch(&self.connection.get().await?).await }.await {
@@ -180,14 +181,14 @@ impl BuiltinDriver for NatsDriver {
         if count == 0 {
             // A released source notices no change.
             self.receiver.pullers().for_each(|puller| puller.durable.doubt());
-            lock(&self.unfinished).take();
+            self.unfinished.lock().take();
         }
         Ok(())
     }
 
     async fn close(&self) -> Result<()> {
         self.connection.close();
-        lock(&self.unfinished).take();
+        self.unfinished.lock().take();
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
 //! Follows a durable consumer, which an operator can edit, reset or replace while a source reads it.
 
 use std::ptr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::LOG;
 use super::api::{Api, Consumer, Position};
@@ -72,7 +74,7 @@ impl Durable {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn known(&self) -> Arc<Consumer> {

@@ -1,9 +1,10 @@
 //! Reads the consumers and the streams of a source again, and reports what would lose or hold up its messages.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{OptionFuture, try_join_all};
+use parking_lot::Mutex;
 
 use super::api::{Api, Consumer, Stream};
 use super::checks::{self, Role};
@@ -11,7 +12,7 @@ use super::connection::Session;
 use super::names::{self, redrive_queue};
 use super::options::LOCAL_API;
 use super::queues::{is_private, set_lease};
-use super::receiver::{Hazards, Receiver, lock};
+use super::receiver::{Hazards, Receiver};
 use super::{retention, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::engine::{Findings, Look};
@@ -74,11 +75,11 @@ impl Lookout {
             }
             read => read?,
         }
-        if let Some(fault) = receiver.main.durable.fault().or_else(|| lock(&receiver.hazards).of_acks.clone())
+        if let Some(fault) = receiver.main.durable.fault().or_else(|| receiver.hazards.lock().of_acks.clone())
         {
             return Err(fault);
         }
-        let (consumer, survey) = (receiver.main.durable.known(), lock(&self.survey).clone());
+        let (consumer, survey) = (receiver.main.durable.known(), self.survey.lock().clone());
         self.check_consumer(&consumer, session.options.endpoint.lease, &mut findings);
         if let Some((survey, _)) = survey {
             check_streams(api, receiver, &survey, &mut findings);
@@ -102,7 +103,7 @@ impl Lookout {
             }
         }
         let now = SystemClock.now();
-        if lock(&self.survey).as_ref().is_some_and(|(_, next)| now < *next) {
+        if self.survey.lock().as_ref().is_some_and(|(_, next)| now < *next) {
             return Ok(());
         }
         // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
@@ -114,15 +115,15 @@ impl Lookout {
         let (survey, twins) = tokio::join!(survey(api, receiver), twins);
         let (survey, names) = (survey?, &receiver.names);
         if let Some(main) = &survey.main {
-            *lock(&receiver.max_age) = retention::of_stream(main);
+            *receiver.max_age.lock() = retention::of_stream(main);
         }
         let of_dead_letters =
             survey.dead_letters.as_ref().zip(survey.main.as_ref()).and_then(|(stream, main)| {
                 checks::target(&names.dead_letters, stream, main, session.server.max_payload).err()
             });
         let is_final = seeks_twins && twins.is_ok() && of_dead_letters.is_none();
-        *lock(&receiver.hazards) = Hazards { of_acks: twins.err(), of_dead_letters };
-        *lock(&self.survey) =
+        *receiver.hazards.lock() = Hazards { of_acks: twins.err(), of_dead_letters };
+        *self.survey.lock() =
             Some((Arc::new(survey), if is_final { after(now, SURVEY_INTERVAL) } else { now }));
         Ok(())
     }
@@ -130,7 +131,7 @@ impl Lookout {
     fn check_consumer(&self, consumer: &Consumer, lease: Option<Duration>, findings: &mut Findings) {
         checks::warn_of_consumer(consumer, &self.first, lease, findings);
         let (position, now) = (consumer.delivered.stream_seq, SystemClock.now());
-        let mut full = lock(&self.full);
+        let mut full = self.full.lock();
         let since = full.filter(|(known, _)| *known == position).map_or(now, |(_, since)| since);
         *full = checks::is_full(consumer).then_some((position, since));
         findings.is_provisional |= full.is_some();
@@ -154,7 +155,7 @@ impl Lookout {
         }
         let wanted = receiver.main.durable.known().config.ack_wait;
         let (is_short, mut reason) = (|| durable.known().config.ack_wait < wanted, String::new());
-        if is_short() && std::mem::replace(&mut *lock(&self.tried_lease), wanted) != wanted {
+        if is_short() && std::mem::replace(&mut *self.tried_lease.lock(), wanted) != wanted {
             match set_lease(Api { session, operation: "raise lease" }, &durable.stream, wanted).await {
                 Ok(()) => durable.refresh(session, "raise lease").await,
                 Err(error) => reason = format!("; windlass tried to do so, but failed: {}", Chain(&error)),

@@ -2,11 +2,12 @@
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
@@ -116,7 +117,7 @@ impl Publisher {
 
     /// Refuses a stream without schedules. An older server would store the message, and never deliver it.
     async fn check_schedules(&self, queue: &str, stream: &str) -> Result<()> {
-        let scheduling = || self.scheduling.lock().unwrap_or_else(PoisonError::into_inner);
+        let scheduling = || self.scheduling.lock();
         if scheduling().contains(stream) {
             return Ok(());
         }

@@ -3,8 +3,10 @@
 use std::future::pending;
 use std::iter::once;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::api::Api;
@@ -42,10 +44,6 @@ const PREPARED_TIME: Duration = Duration::from_secs(1);
 
 /// The header that takes the place of the body if a consumer has `headers_only`.
 const BODY_SIZE: &str = "Nats-Msg-Size";
-
-pub(super) fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The facts that the deliveries of one fetch share.
 pub(super) struct Batch {
@@ -155,14 +153,14 @@ impl Receiver {
 
     /// Takes a batch from the redrive queue if one is due, or else from the main queue.
     pub(super) async fn fetch(&self, session: &Arc<Session>, limits: Fetch) -> Result<Vec<(Message, Token)>> {
-        if let Some(puller) = self.redriven.as_ref().filter(|_| *lock(&self.redrive_due) <= SystemClock.now())
+        if let Some(puller) = self.redriven.as_ref().filter(|_| *self.redrive_due.lock() <= SystemClock.now())
         {
             let fetched = self.fetch_from(session, puller, limits, REDRIVE_WAIT).await;
             if fetched.as_ref().is_ok_and(|messages| !messages.is_empty()) {
                 return fetched;
             }
             // Also after an error, so that the main queue goes on.
-            *lock(&self.redrive_due) = after(SystemClock.now(), REDRIVE_INTERVAL);
+            *self.redrive_due.lock() = after(SystemClock.now(), REDRIVE_INTERVAL);
             fetched?;
         }
         self.fetch_from(session, &self.main, limits, WAIT).await
@@ -180,7 +178,7 @@ impl Receiver {
             if durable.is_doubtful(session) {
                 durable.refresh(session, "receive").await;
             }
-            if let Some(fault) = durable.fault().or_else(|| lock(&self.hazards).of_acks.clone()) {
+            if let Some(fault) = durable.fault().or_else(|| self.hazards.lock().of_acks.clone()) {
                 // An error pauses the source, and so the messages that it already has. A look reports the fault, too.
                 if self.pullers().all(|puller| Arc::strong_count(puller) == 1) {
                     return Err(fault);
@@ -238,7 +236,7 @@ impl Receiver {
             )
         })?;
         let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
-        let max_age = lock(&self.max_age).filter(|_| Arc::ptr_eq(&batch.puller, &self.main));
+        let max_age = self.max_age.lock().filter(|_| Arc::ptr_eq(&batch.puller, &self.main));
         let message = message.with_retention(retention::of_message(&frame, max_age));
         let (batch, leased_at) = (Arc::clone(batch), Mutex::new(batch.asked_at));
         let delivered = Delivered { batch, frame, numbers, parts, is_copied: false.into(), leased_at };
@@ -286,14 +284,14 @@ impl Receiver {
     pub(super) async fn watch(&self, session: &Arc<Session>) -> Result<()> {
         let may_watch = session.server.is_at_least(WATCHING_SINCE)
             && self.pullers().all(|puller| puller.may_watch())
-            && lock(&self.hazards).of_acks.is_none();
+            && self.hazards.lock().of_acks.is_none();
         if !may_watch || self.could_reorder(session).await? {
             return Ok(());
         }
         let redrive = async {
             let Some(puller) = &self.redriven else { return pending().await };
             if puller.watch(session).await? {
-                *lock(&self.redrive_due) = SystemClock.now();
+                *self.redrive_due.lock() = SystemClock.now();
             }
             Ok(())
         };
@@ -309,13 +307,13 @@ impl Receiver {
         if !self.is_ordered.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        if SystemClock.now() < *lock(&self.unacked_until) {
+        if SystemClock.now() < *self.unacked_until.lock() {
             return Ok(true);
         }
         for puller in self.pullers() {
             let found = puller.durable.read_briefly(session, "wait").await;
             if !matches!(&found, Ok(Some(found)) if found.num_ack_pending == 0) {
-                *lock(&self.unacked_until) = after(SystemClock.now(), UNACKED_INTERVAL);
+                *self.unacked_until.lock() = after(SystemClock.now(), UNACKED_INTERVAL);
                 return found.map(|_| true);
             }
         }

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::api::Api;
@@ -18,7 +19,6 @@ use super::claims::{self, PAUSE, REMOVAL_LEASE, live_reader, owned_config, owner
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
-use super::receiver::lock;
 use super::{LOG, queues, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::connecting::reconnect::Reconnecting;
@@ -43,7 +43,7 @@ impl NatsRegistry {
 
     /// Includes the stream of a topic in the next sweep.
     pub(super) fn note_topic(&self, stream: &str) {
-        let mut topics = lock(&self.topics);
+        let mut topics = self.topics.lock();
         if !topics.contains(stream) {
             topics.insert(stream.to_owned());
         }
@@ -125,7 +125,7 @@ impl Registry for NatsRegistry {
 
     async fn remove_expired(&self) -> Result<()> {
         let session = self.connection.get().await?;
-        let topics = take(&mut *lock(&self.topics));
+        let topics = take(&mut *self.topics.lock());
         let api = Api { session: &session, operation: SWEEP };
         let of_topics = unless_forbidden(&self.skips_topics, remove_subscribers(api, topics)).await;
         unless_forbidden(&self.skips_claims, remove_claims(api)).await.and(of_topics)

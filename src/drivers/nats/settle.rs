@@ -17,7 +17,7 @@ use super::message;
 use super::names::{self, Names};
 use super::parts;
 use super::pull::Puller;
-use super::receiver::{Delivered, Hazards, Receiver, Token, lock};
+use super::receiver::{Delivered, Hazards, Receiver, Token};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::engine::{Action, log};
 use crate::error::{Error, ErrorKind, Result};
@@ -77,7 +77,7 @@ fn stale() -> Error {
 /// Accepts the confirmation of a renewal, if it has come within the lease. The server also confirms a late one, when it
 /// may have delivered the message again.
 fn accept_renewal(token: &Delivered, sent_at: Instant) -> Result<()> {
-    let mut leased_at = lock(&token.leased_at);
+    let mut leased_at = token.leased_at.lock();
     if after(*leased_at, token.durable().lease()) <= SystemClock.now() {
         return Err(stale());
     }
@@ -105,7 +105,7 @@ impl Settler<'_> {
             self.verify(puller, batch, &mut results).await?;
         }
         let (hazards, mut commands, mut copies) =
-            (lock(&self.receiver.hazards).clone(), Vec::new(), Vec::new());
+            (self.receiver.hazards.lock().clone(), Vec::new(), Vec::new());
         for (index, (token, action)) in batch.iter().enumerate() {
             match results[index].clone().and_then(|()| self.first_step(token, action, &hazards)) {
                 Ok(Step::Send(text)) => commands.push(Command { index, token, text }),

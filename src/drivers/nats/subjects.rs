@@ -1,7 +1,8 @@
 //! Finds out whether a stream takes a subject.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::api::Api;
 use crate::error::{ErrorKind, Result};
@@ -12,7 +13,7 @@ pub(super) struct Subjects(Mutex<HashMap<String, Vec<String>>>);
 
 impl Subjects {
     fn known(&self) -> MutexGuard<'_, HashMap<String, Vec<String>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Asks the server before it returns false. Returns true for a user who may not ask.

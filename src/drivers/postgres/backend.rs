@@ -1,7 +1,9 @@
 //! The methods of a broker on PostgreSQL.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};

@@ -3,9 +3,9 @@
 //! Until the next vacuum, the index keeps an entry for each deleted message. A fetch from the start of the queue passes all of
 //! them, so a long redrive would get slower with each one. Other sources have no bookmark, because it can change the order.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_postgres::Row;
 
 use crate::clock::after;
@@ -22,7 +22,7 @@ pub(super) struct Bookmark(Mutex<Option<(Position, Instant)>>);
 
 impl Bookmark {
     fn lock(&self) -> MutexGuard<'_, Option<(Position, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns `None` if the next fetch must start at the beginning.

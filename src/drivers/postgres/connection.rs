@@ -1,9 +1,10 @@
 //! Runs statements within a time limit, and replaces a connection that is lost or silent.
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
@@ -121,7 +122,7 @@ impl Connection {
     /// Gives up a session that has not answered in time.
     pub(super) fn abandon(&self, operation: &'static str, session: Arc<Session>) {
         session.lose(Error::new(ErrorKind::Timeout, operation));
-        let mut tasks = self.cancelling.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.cancelling.lock();
         while tasks.try_join_next().is_some() {}
         // Otherwise, the session could wait for a lost standby for ever, and use up a connection.
         tasks.spawn(async move { within(&SystemClock, LIMIT, Box::pin(session.cancel())).await });
@@ -131,7 +132,7 @@ impl Connection {
         if let Some(session) = self.session.close() {
             within(&SystemClock, CLOSE_LIMIT, session.close()).await;
         }
-        let mut tasks = take(&mut *self.cancelling.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut tasks = take(&mut *self.cancelling.lock());
         within(&SystemClock, CLOSE_LIMIT, async { while tasks.join_next().await.is_some() {} }).await;
     }
 }

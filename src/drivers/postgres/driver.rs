@@ -4,10 +4,11 @@ use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -92,7 +93,7 @@ enum State {
 
 impl PostgresDriver {
     fn row_key(&self) -> MutexGuard<'_, RowKey> {
-        self.row_key.lock().unwrap_or_else(PoisonError::into_inner)
+        self.row_key.lock()
     }
 
     async fn lease(

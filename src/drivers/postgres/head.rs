@@ -7,9 +7,10 @@
 //! so the next fetch or poll finds it. If it was not committed yet, and is older than the margin of the [`Pace`],
 //! only the next full survey finds it. So a source that must keep an order skips nothing.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_postgres::types::Type;
 
 use super::bookmark::{self, Position};
@@ -166,7 +167,7 @@ impl State {
 
 impl Surveyor {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Surveys the queue if that is due. Returns the head for a fetch.

@@ -5,8 +5,9 @@
 use std::collections::HashMap;
 use std::mem::replace;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 
 use super::connection::Connection;
@@ -16,10 +17,6 @@ use super::server::Server;
 use super::waiters::Waiter;
 use super::watcher::Watcher;
 use crate::error::Result;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The watchers of a broker.
 pub(super) struct Watchers {
@@ -39,7 +36,7 @@ impl Watchers {
     }
 
     fn of_this_runtime(&self) -> Arc<Watcher> {
-        let (id, mut watchers) = (Handle::current().id(), lock(&self.by_runtime));
+        let (id, mut watchers) = (Handle::current().id(), self.by_runtime.lock());
         watchers.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
             let watcher = Watcher::new(&self.server, self.connections);
             watchers.retain(|_, watcher| watcher.strong_count() > 0);
@@ -66,7 +63,7 @@ enum State {
 
 impl Member {
     fn watcher(&self) -> Result<Arc<Watcher>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match &*state {
             State::Unused => {
                 let watcher = self.watchers.of_this_runtime();
@@ -122,7 +119,7 @@ impl Member {
     /// Returns a connection that the other sources do not need.
     fn leave(&self) -> Option<Connection> {
         self.watchers.server.waiters.remove(&self.queue, &self.waiter);
-        let state = replace(&mut *lock(&self.state), State::Left);
+        let state = replace(&mut *self.state.lock(), State::Left);
         if let State::Joined(watcher) = state { watcher.pool.remove_source() } else { None }
     }
 }

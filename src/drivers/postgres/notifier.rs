@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_postgres::types::Type;
 use tokio_util::task::AbortOnDropHandle;
@@ -56,7 +57,7 @@ impl Notifier {
             state.due = Some((Arc::clone(session), due));
         }
         self.shared.changed.notify_one();
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut task = self.task.lock();
         // A task also ends with its runtime.
         if task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             *task = Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.shared).run())));
@@ -67,7 +68,7 @@ impl Notifier {
     pub(super) async fn close(&self) {
         self.shared.lock().has_ended = true;
         self.shared.changed.notify_one();
-        let task = self.task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let task = self.task.lock().take();
         if let Some(task) = task {
             within(&SystemClock, CLOSE_LIMIT, task).await;
         }
@@ -77,7 +78,7 @@ impl Notifier {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     async fn run(self: Arc<Self>) {

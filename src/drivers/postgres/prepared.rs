@@ -1,9 +1,9 @@
 //! Keeps the prepared statements of one session.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use futures::future::join;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::connection::Values;
@@ -13,7 +13,7 @@ pub(super) struct Prepared(Mutex<HashMap<&'static str, Statement>>);
 
 impl Prepared {
     fn lock(&self) -> MutexGuard<'_, HashMap<&'static str, Statement>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Runs a statement, and prepares it for later calls. Sends all requests when it is first polled.

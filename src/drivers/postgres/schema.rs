@@ -4,9 +4,9 @@ pub(super) mod migration;
 pub(super) mod script;
 
 use std::mem::replace;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_postgres::Row;
 
 use super::SCHEMA;
@@ -190,7 +190,7 @@ struct State {
 
 impl SchemaCheck {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns true if the last check has found the functions of version 4.

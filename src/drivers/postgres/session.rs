@@ -5,11 +5,12 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::{join, join3};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::{Client, Row};
 use tokio_util::task::AbortOnDropHandle;
@@ -153,7 +154,7 @@ impl Session {
         let mut all = pin!(join3(frame(&*profile.begin), work, frame("COMMIT")));
         let mut sending = Some(&self.sending);
         let (begun, done, committed) = poll_fn(|context| {
-            let _turn = sending.take().map(|sending| sending.lock().unwrap_or_else(PoisonError::into_inner));
+            let _turn = sending.take().map(|sending| sending.lock());
             all.as_mut().poll(context)
         })
         .await;

@@ -1,10 +1,11 @@
 //! Wakes the sources of a broker that wait for messages.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::head::Head;
@@ -24,7 +25,7 @@ pub(super) struct Waiter {
 
 impl Waiters {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Vec<Arc<Waiter>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn add(&self, queue: &str) -> Arc<Waiter> {
@@ -59,7 +60,7 @@ impl Waiters {
 
 impl Waiter {
     fn head(&self) -> MutexGuard<'_, Option<Arc<Head>>> {
-        self.head.lock().unwrap_or_else(PoisonError::into_inner)
+        self.head.lock()
     }
 
     pub(super) fn wake(&self) {

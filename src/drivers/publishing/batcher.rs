@@ -10,11 +10,12 @@ mod tests;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
@@ -127,7 +128,7 @@ impl<O: Outlet> Batcher<O> {
     fn start(&self) {
         let mut task = Box::pin(Running { shared: Arc::clone(&self.shared), has_ended: false }.run());
         if (&mut task).now_or_never().is_none() {
-            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tasks = self.tasks.lock();
             while tasks.try_join_next().is_some() {}
             tasks.spawn(task);
         }
@@ -136,7 +137,7 @@ impl<O: Outlet> Batcher<O> {
 
 impl<O: Outlet> Shared<O> {
     fn lock(&self) -> MutexGuard<'_, Backlog<O::Item, Reply>> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlog.lock()
     }
 
     fn withdraw(&self, ticket: Ticket) -> bool {

@@ -1,7 +1,8 @@
 //! Decides which connection errors a publish waits out, and remembers the last one for its timeout.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::outcome::not_sent;
 use crate::backoff::Backoff;
@@ -47,7 +48,7 @@ impl Outage {
     /// Counts a failed attempt, and waits for the next one. Returns the error at once if waiting cannot cure it.
     pub(super) async fn pause_after(&self, error: Error, failures: &mut u32) -> Result<()> {
         if is_outage(&error) || is_from_connecting(&error) {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((error.clone(), SystemClock.now()));
+            *self.0.lock() = Some((error.clone(), SystemClock.now()));
         }
         if !is_outage(&error) {
             return Err(error);
@@ -59,7 +60,7 @@ impl Outage {
 
     /// Returns the error of the last attempt, if that has failed after `time`.
     pub(super) fn error_since(&self, time: Instant) -> Option<Error> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         last.as_ref().filter(|(_, failed_at)| time <= *failed_at).map(|(error, _)| error.clone())
     }
 

@@ -3,8 +3,10 @@
 mod places;
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub(crate) use self::places::Place;
 use self::places::Places;
@@ -49,7 +51,7 @@ impl Window {
     /// Returns true if nothing was confirmed for this time.
     #[cfg(feature = "rabbitmq")]
     pub(crate) fn is_silent(&self, time: Duration) -> bool {
-        after(*self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner), time) <= SystemClock.now()
+        after(*self.confirmed_at.lock(), time) <= SystemClock.now()
     }
 
     /// Publishes a message that needs `weight` places.
@@ -76,15 +78,14 @@ impl Window {
         let place = Arc::new(place);
         let sent = turn.send(until(end, pin!(send(prepared, Arc::clone(&place))))).await;
         sent.ok_or_else(not_answered)?.map_err(after_sending)?;
-        *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = SystemClock.now();
+        *self.confirmed_at.lock() = SystemClock.now();
         Ok(())
     }
 
     /// Waits for a place. Returns it with the end of the time limit.
     async fn enter(&self, arrival: Arrival, limit: Duration, weight: u32) -> Result<(Place, Instant)> {
         let started = arrival.time;
-        let end =
-            || after(started.max(*self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner)), limit);
+        let end = || after(started.max(*self.confirmed_at.lock()), limit);
         let mut entering = pin!(self.places.take(weight));
         loop {
             match until(end(), entering.as_mut()).await {

@@ -1,12 +1,13 @@
 //! The connections of a broker, and the commands that look at a queue.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::Queue;
 use lapin::options::{BasicQosOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::channel::Channel;
@@ -54,7 +55,7 @@ impl Client {
     }
 
     pub(super) fn accepted(&self) -> MutexGuard<'_, HashMap<String, Profile>> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.accepted.lock()
     }
 
     /// Counts the waiting messages. Asks again if the queue is slow.

@@ -3,11 +3,12 @@
 //! RabbitMQ closes the whole connection if it cannot start a quorum queue, or dislikes a type or a deprecated setting.
 //! That would requeue every message in flight. The publishing connection is no way out, because an alarm blocks it.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lapin::ExchangeKind;
 use lapin::options::ExchangeDeclareOptions;
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::channel::Channel;
@@ -51,7 +52,7 @@ impl Declarer {
 
     /// Returns the connection that concurrent sessions share.
     fn separate(&self, host: Arc<Address>) -> Arc<Connection> {
-        let mut separate = self.separate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut separate = self.separate.lock();
         if let Some((known, connection)) = &*separate
             && *known == host
             && let Some(connection) = connection.upgrade()

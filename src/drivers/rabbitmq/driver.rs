@@ -16,9 +16,11 @@ mod vigil;
 use std::borrow::Cow;
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::task::Poll;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use self::copies::Copies;
 use self::crashes::CrashCounter;
@@ -112,7 +114,7 @@ impl RabbitDriver {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the current name of the queue.
@@ -125,7 +127,7 @@ impl RabbitDriver {
 
     /// Returns the slot, which is empty if its channel is closed.
     fn lock(&self) -> MutexGuard<'_, Slot> {
-        let mut slot = self.slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.slot.lock();
         if slot.open().is_some_and(|open| !open.channel.status().connected()) {
             slot.close();
         }

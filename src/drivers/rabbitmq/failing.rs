@@ -5,11 +5,11 @@
 //!
 //! The marker expires soon, so that it does not outlast a recovery. While retries wait, each look of the source renews it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lapin::options::QueueDeclareOptions;
 use lapin::types::AMQPValue;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::LOG;
 use super::channel::Channel;
@@ -60,7 +60,7 @@ pub(super) struct FailingMarker(Mutex<Option<Streak>>);
 
 impl FailingMarker {
     fn streak(&self) -> MutexGuard<'_, Option<Streak>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Notes a batch, and returns true if the marker must be declared.

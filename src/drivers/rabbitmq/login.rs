@@ -1,13 +1,14 @@
 //! Reads the current settings, and logs in to one host with lapin.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_compat::Compat;
 use futures::future::BoxFuture;
 use lapin::ConnectionProperties;
 use lapin::tcp::AsyncTcpStream;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo, SASLMechanism};
+use parking_lot::Mutex;
 
 use super::channel::ANSWER_LIMIT;
 use super::config::Config;
@@ -49,7 +50,7 @@ pub(super) async fn log_in(
     let stream = Guarded::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
     let stream = Mutex::new(Some(stream));
     let dial = async move |_, _| {
-        let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stream = stream.lock().take();
         let stream = stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         Ok(AsyncTcpStream::Plain(stream))
     };

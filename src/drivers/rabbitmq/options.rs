@@ -1,8 +1,9 @@
 //! Opens a broker from a [`Config`], or from the settings that all brokers share.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::client::Client;

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::protocol::{AMQPClass, AMQPError, AMQPErrorKind, AMQPSoftError, channel, connection, parse_class};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::drivers::rabbitmq_rules::declaration::Version;
 
@@ -58,7 +59,7 @@ impl Peer {
     }
 
     fn refusals(&self) -> MutexGuard<'_, HashMap<u16, Refusal>> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refusals.lock()
     }
 
     pub(super) fn refusal(&self, channel: u16) -> Refusal {

@@ -1,8 +1,9 @@
 //! Finds channels for publishing within the `channel_max` of a connection, and closes those that stay idle.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::channel::Channel;
@@ -97,7 +98,7 @@ impl Pool {
     }
 
     fn start_sweeper(&self) {
-        let mut sweeper = self.sweeper.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sweeper = self.sweeper.lock();
         // A task ends with its runtime, which a broker can outlive.
         if sweeper.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             *sweeper = Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.shared).sweep())));
@@ -106,7 +107,7 @@ impl Pool {
 
     /// Stops the task.
     pub(super) async fn close(&self) {
-        let sweeper = self.sweeper.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let sweeper = self.sweeper.lock().take();
         if let Some(sweeper) = sweeper {
             sweeper.abort();
             let _ = sweeper.await;
@@ -116,7 +117,7 @@ impl Pool {
 
 impl Shared {
     fn outlets(&self) -> MutexGuard<'_, Outlets<Outlet>> {
-        self.outlets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outlets.lock()
     }
 
     async fn sweep(self: Arc<Self>) {

@@ -3,11 +3,12 @@
 //! The probe is `basic.get`, which needs the majority of the queue. It finds no message while a consumer has credit.
 //! Probes have their own connections, because the broker ends a connection on which that command fails.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use lapin::options::{BasicGetOptions, BasicNackOptions};
+use parking_lot::Mutex;
 
 use super::LOG;
 use super::channel::Channel;
@@ -35,7 +36,7 @@ impl Probes {
     }
 
     pub(super) fn of<'a>(&self, host: &Address, queue: &'a str) -> Probe<'a> {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         let known = connections.iter().find(|(known, _)| known == host).map(|(_, found)| Arc::clone(found));
         let connection = known.unwrap_or_else(|| {
             let new = Arc::new(Connection::new(&self.dialer, &self.config, "probe", Some(host.clone())));
@@ -46,7 +47,7 @@ impl Probes {
     }
 
     pub(super) async fn close(&self) {
-        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let connections = self.connections.lock().clone();
         join_all(connections.iter().map(|(_, connection)| connection.close())).await;
     }
 }

@@ -1,12 +1,13 @@
 //! Publishes messages, and waits for their confirmation.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use lapin::Confirmation;
 use lapin::options::ConfirmSelectOptions;
+use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use super::LOG;
@@ -139,11 +140,8 @@ impl Publisher {
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
         let mandatory = matches!(lane, Lane::Queue(_) | Lane::Exchange(_));
-        let Passage { lane, window, weight } = self
-            .lanes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pass(lane, size, |helps| self.has_bulk(helps));
+        let Passage { lane, window, weight } =
+            self.lanes.lock().pass(lane, size, |helps| self.has_bulk(helps));
         let headers = frame_size(&properties);
         let ready = || self.ready(&lane, headers, size);
         let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
@@ -218,8 +216,7 @@ impl Publisher {
     fn has_bulk(&self, helps: bool) -> bool {
         let is_open = self.bulk.current().is_some();
         if !is_open && helps && self.is_far.load(Ordering::Relaxed) {
-            let (mut due, now) =
-                (self.bulk_due.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
+            let (mut due, now) = (self.bulk_due.lock(), SystemClock.now());
             if *due <= now {
                 *due = after(now, BULK_PAUSE);
                 self.bulk.prepare();

@@ -10,9 +10,10 @@ mod backlog;
 mod record;
 mod state;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 
 pub(super) use self::record::Record;
@@ -57,7 +58,7 @@ impl Recovery {
 
     /// Returns the state, with the work for all connections that were lost so far.
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.note_losses(self.declarer.consuming.lost_connections());
         state
     }

@@ -1,7 +1,7 @@
 //! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions};
 use lapin::types::ShortString;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -534,7 +535,7 @@ async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
             && within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
         SystemClock.sleep_until(due.take().unwrap_or_else(|| after(SystemClock.now(), ACK_DELAY))).await;
         let Some(slot) = slot.upgrade() else { return };
-        if let Some(subscription) = slot.lock().unwrap_or_else(PoisonError::into_inner).open() {
+        if let Some(subscription) = slot.lock().open() {
             due = subscription.send_due_acks();
             subscription.collect();
             if is_idle {

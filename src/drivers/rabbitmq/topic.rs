@@ -1,7 +1,8 @@
 //! Finds or creates the exchange of `subscribe`, and the binding keys that match all its messages.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::client::Client;
 use super::declarer::Via;
@@ -32,7 +33,7 @@ impl Topic {
 
     /// Returns the keys that [`prepare`](Self::prepare) has found.
     pub(super) fn keys(&self) -> Vec<&'static str> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.lock().clone()
     }
 
     pub(super) async fn prepare(&self, client: &Client) -> Result<()> {
@@ -41,7 +42,7 @@ impl Topic {
             Some(kind) => vec![key_for_all_messages(&self.name, &kind)?],
             None => KEYS_FOR_ANY_TYPE.to_vec(),
         };
-        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys;
+        *self.keys.lock() = keys;
         Ok(())
     }
 

@@ -3,8 +3,9 @@
 //! RabbitMQ makes a quorum queue routable, then starts its members, and only then applies its arguments.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::client::Client;
 use super::errors::lacks_permission;
@@ -26,7 +27,7 @@ pub(super) struct FirstConfirms(Mutex<HashMap<String, Instant>>);
 
 impl FirstConfirms {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

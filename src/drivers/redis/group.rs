@@ -1,6 +1,6 @@
 //! Joins a consumer group, and remembers enough of it to create it again.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::queue::Queue;
 use super::{LOG, scripts};
@@ -42,7 +42,7 @@ impl Group {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Notes the result of a fetch.

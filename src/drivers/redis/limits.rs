@@ -1,9 +1,10 @@
 //! Stores shared rate limits, each in the key `windlass:limit:<name>` and up to three others of the same slot.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::cmd;
 
 use super::names::Stream;
@@ -39,7 +40,7 @@ impl Limits {
     }
 
     fn restricted(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.restricted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.restricted.lock()
     }
 
     pub(super) async fn reserve(&self, name: &str, request: Reservation) -> Result<Grant> {

@@ -7,11 +7,12 @@
 //!   between noticing an entry and taking it. An idle source does without, because it would run a script each second.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{Either, join, select};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::dropped::{self, Dropped};
@@ -88,7 +89,7 @@ impl Receiver {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_far(&self) -> bool {

@@ -1,9 +1,9 @@
 //! Lends the keys in which a cluster records the publishes in flight, so that a repeated call adds no duplicate.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use super::names::Stream;
@@ -35,7 +35,7 @@ impl Records {
     }
 
     fn period(&self) -> MutexGuard<'_, Period> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn take(&self, stream: &Stream) -> Record {

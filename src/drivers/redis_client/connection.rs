@@ -5,10 +5,11 @@
 //! redirections of the servers is enough.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::cluster_routing::Slot;
 use redis::{Cmd, FromRedisValue};
 use tokio_util::sync::CancellationToken;
@@ -85,13 +86,13 @@ impl Link {
         let sent_at = SystemClock.now();
         let reply = self.session.send(request).await.inspect_err(|error| self.note(error, request.limit))?;
         let took = SystemClock.now() - sent_at;
-        let mut round_trip = self.round_trip.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut round_trip = self.round_trip.lock();
         *round_trip = Some(round_trip.map_or(took, |shortest| shortest.min(took)));
         Ok(reply)
     }
 
     fn has_run_a_command(&self) -> bool {
-        self.round_trip.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.round_trip.lock().is_some()
     }
 
     /// See [`Session::send_all`].
@@ -169,7 +170,7 @@ impl Connection {
     }
 
     fn routes(&self) -> MutexGuard<'_, Routes> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock()
     }
 
     /// Returns the number of connections that the broker has lost so far.
@@ -185,7 +186,7 @@ impl Connection {
     #[cfg(feature = "redis")]
     pub(crate) fn round_trip(&self, key: &str) -> Option<Duration> {
         let link = self.routed_link(key).or_else(|| self.first.current())?;
-        *link.round_trip.lock().unwrap_or_else(PoisonError::into_inner)
+        *link.round_trip.lock()
     }
 
     /// Returns the link on which to try a key. Connects if necessary.

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use redis::{Arg, Cmd, cmd};
 use sha1_smol::Sha1;
 
@@ -75,7 +75,7 @@ impl SentScripts {
     /// Turns an `EVAL` into an `EVALSHA`. Returns `None` if the caller must send the text.
     pub(super) fn shorten(&self, eval: &Cmd, digest: &str) -> Option<Cmd> {
         let is_new = {
-            let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sent = self.sent.lock();
             !sent.contains(digest) && sent.insert(digest.to_owned())
         };
         if is_new || self.is_denied.load(Ordering::Relaxed) {

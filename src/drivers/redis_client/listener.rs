@@ -1,10 +1,11 @@
 //! Waits for new entries of streams, on a separate connection.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use redis::{Value, cmd};
 
 use super::connection::Connection;
@@ -48,7 +49,7 @@ impl Listener {
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<Read>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 
     /// Returns true if another command on this connection would have to wait.

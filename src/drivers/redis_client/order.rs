@@ -4,8 +4,9 @@
 //! ended, or was sent on the same link.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::connection::Link;
@@ -19,7 +20,7 @@ pub(super) struct Order(Mutex<HashMap<String, Position>>);
 
 impl Order {
     fn latest(&self) -> MutexGuard<'_, HashMap<String, Position>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Puts a publish behind the others for this key.

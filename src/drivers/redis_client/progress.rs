@@ -2,9 +2,10 @@
 //!
 //! If a fetch timed out while its reply arrives, its messages would stay hidden until their leases end.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::InspectReader;
 
@@ -25,12 +26,12 @@ impl ReadProgress {
     pub(super) fn observe(&self, socket: Socket) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
         let last_read = Arc::clone(&self.0);
         InspectReader::new(socket, move |_: &[u8]| {
-            *last_read.lock().unwrap_or_else(PoisonError::into_inner) = Some(SystemClock.now());
+            *last_read.lock() = Some(SystemClock.now());
         })
     }
 
     fn is_receiving(&self) -> bool {
-        let last_read = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_read = *self.0.lock();
         last_read.is_some_and(|time| SystemClock.now() < after(time, MAX_GAP))
     }
 

@@ -1,11 +1,12 @@
 //! Waits until replicas have the messages that a connection has added.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::cmd;
 
@@ -47,7 +48,7 @@ impl Replicas {
 
     /// Returns a wait that has not been sent yet.
     fn next(&self, wanted: u16, limit: Duration) -> Wait {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         let previous = match latest.as_ref() {
             Some((wait, is_sent)) if !is_sent.load(Ordering::SeqCst) => return wait.clone(),
             sent => sent.map(|(wait, _)| wait.clone()),

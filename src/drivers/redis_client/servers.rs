@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::{Value, cmd};
 use tokio_util::sync::CancellationToken;
 
@@ -61,7 +62,7 @@ impl Servers {
     }
 
     fn hosts(&self) -> MutexGuard<'_, Vec<Address>> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hosts.lock()
     }
 
     /// Remembers a server of the cluster, for the time when those in the URL fail.
@@ -73,7 +74,7 @@ impl Servers {
     }
 
     fn names(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+        self.names.lock()
     }
 
     /// Remembers the servers in a reply to `CLUSTER NODES`.
@@ -95,7 +96,7 @@ impl Servers {
 
     /// Returns the token that the links to a server share, until one of them finds it silent.
     pub(super) fn silence(&self, host: &Address) -> CancellationToken {
-        let mut silences = self.silences.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silences = self.silences.lock();
         silences.retain(|_, token| !token.is_cancelled());
         silences.entry(host.to_string()).or_default().clone()
     }

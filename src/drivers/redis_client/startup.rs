@@ -1,8 +1,8 @@
 //! Opens the first connection, and finds out what the server reveals about itself.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use redis::{InfoDict, cmd};
 
 use super::LOG;
@@ -145,7 +145,7 @@ impl RiskWatch {
         let Some(logged) = &self.logged else { return Ok(()) };
         let info = optional(connection.run::<InfoDict>(operation, key, &cmd("INFO")).await)?;
         let found = info.map(|info| risks(&info, self.locks)).unwrap_or_default();
-        let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = logged.lock();
         logged.retain(|risk| found.contains(risk));
         for (subject, text) in found.into_iter().filter(|risk| !logged.contains(risk)) {
             findings.warn(subject, text);

@@ -7,10 +7,11 @@ mod tests;
 
 use std::mem::take;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, Either, select};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -115,7 +116,7 @@ impl Trimmer {
     /// Completes the trim that was asked for, within a second. Call it before the connection closes.
     pub(crate) async fn close(&self) {
         self.signals.closing.cancel();
-        let Some(task) = self.task.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(task) = self.task.lock().take() else { return };
         // After the time limit, the next source of the queue deletes the rest.
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
             tracing::warn!(

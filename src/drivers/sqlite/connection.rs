@@ -2,9 +2,9 @@
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::errors::{Failure, Outcome};
@@ -215,7 +215,7 @@ impl File {
         if let Some(wal) = self.wal.as_ref().filter(|_| !self.has_moved) {
             wal.copy_before_close(&self.connection);
         }
-        let _alone = CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = CLOSING.lock();
         drop(self);
     }
 }

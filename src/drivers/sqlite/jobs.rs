@@ -1,8 +1,9 @@
 //! Passes work from async callers to the thread of the worker.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::errors::Outcome;
 use super::lock_waits::LockWaits;
@@ -71,11 +72,11 @@ impl State {
 
 impl Jobs {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn lock_waits(&self) -> MutexGuard<'_, LockWaits> {
-        self.lock_waits.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock_waits.lock()
     }
 
     /// Returns the ticket of the new job, or `None` after [`close`](Self::close).
@@ -130,7 +131,7 @@ impl Jobs {
         let mut state = self.lock();
         if state.is_empty() && !state.is_closed && !state.is_interrupted {
             state.is_worker_waiting = true;
-            state = self.arrived.wait_timeout(state, limit).unwrap_or_else(PoisonError::into_inner).0;
+            self.arrived.wait_for(&mut state, limit);
             state.is_worker_waiting = false;
         }
         state.is_interrupted = false;

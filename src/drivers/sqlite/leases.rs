@@ -1,8 +1,9 @@
 //! Leases and settles the messages of one source. Runs on the thread of the worker.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::database::Database;
@@ -116,7 +117,7 @@ impl Source {
     }
 
     fn in_flight(&self) -> MutexGuard<'_, InFlight> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 
     fn new_lease(&self, transaction: &Transaction<'_>, delivery: i64) -> Lease {

@@ -1,10 +1,11 @@
 //! Reads the settings of a queue, when a source opens and while it runs, and finds what puts its messages at risk.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use aws_sdk_sqs::types::Message as SqsMessage;
+use parking_lot::Mutex;
 
 use super::errors::is_brief;
 use super::message::{receives, sent_at};
@@ -56,7 +57,7 @@ impl Checks {
     }
 
     pub(super) fn known(&self) -> Arc<Known> {
-        Arc::clone(&self.known.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.known.lock())
     }
 
     pub(super) fn note_receive(&self, messages: &[SqsMessage]) {
@@ -99,7 +100,7 @@ impl Checks {
             }
             known => Arc::new(known?),
         };
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&known);
+        *self.known.lock() = Arc::clone(&known);
         if self.options.dead_letter_queue.as_ref() == Some(&queue.text) {
             // A redrive or a purge also receives the messages that it leaves in the queue.
             check_looking(queue, &known.settings.policy)?;

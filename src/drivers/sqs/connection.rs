@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use aws_config::{BehaviorVersion, Region, SdkConfig};
@@ -14,6 +14,7 @@ use aws_sdk_sqs::config::retry::{ReconnectMode, RetryConfig};
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::config::{Builder, ConfigBag, Credentials, IdentityCache, Intercept, RuntimeComponents};
 use aws_sdk_sqs::error::{BoxError, ProvideErrorMetadata, SdkError};
+use parking_lot::Mutex;
 
 use super::errors::{classify, is_brief, is_denial, is_unsent};
 use super::http;
@@ -114,19 +115,19 @@ impl Connection {
     /// Notes that this broker has created a queue, or that it deletes the queue.
     pub(super) fn note_creation(&self, queue: &str, exists: bool) {
         let (name, now) = (Name::new(queue).native(), SystemClock.now());
-        let mut created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut created = self.created.lock();
         created.retain(|other, at| *other != name && now < *at + NEW_FOR);
         created.extend(exists.then_some((name, now)));
     }
 
     fn is_new(&self, queue: &str) -> bool {
-        let created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+        let created = self.created.lock();
         created.get(&Name::new(queue).native()).is_some_and(|at| SystemClock.now() < *at + NEW_FOR)
     }
 
     /// Drops the idle HTTP connections.
     pub(super) fn close(&self) {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.sessions.lock().clear();
     }
 
     pub(super) fn region_of<'a>(&'a self, queue: &'a str) -> &'a str {
@@ -141,7 +142,7 @@ impl Connection {
             }))
         };
         let session = {
-            let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sessions = self.sessions.lock();
             Arc::clone(sessions.entry(region.to_owned()).or_insert_with_key(create))
         };
         session.get().await
@@ -149,7 +150,7 @@ impl Connection {
 
     /// Returns the URL of a queue, which all other requests need.
     pub(super) async fn url(&self, operation: &'static str, queue: &str) -> Result<String> {
-        let known = self.urls.lock().unwrap_or_else(PoisonError::into_inner).get(queue).cloned();
+        let known = self.urls.lock().get(queue).cloned();
         match known.or_else(|| Name::new(queue).url()) {
             Some(url) => Ok(url),
             None => self.find_url(operation, queue).await,
@@ -168,7 +169,7 @@ impl Connection {
                 .with_message("the response has no queue URL; check the endpoint")
         };
         let url = found.await?.queue_url.ok_or_else(empty)?;
-        self.urls.lock().unwrap_or_else(PoisonError::into_inner).insert(queue.to_owned(), url.clone());
+        self.urls.lock().insert(queue.to_owned(), url.clone());
         Ok(url)
     }
 

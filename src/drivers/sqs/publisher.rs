@@ -1,9 +1,10 @@
 //! Sends new messages, and copies of received ones.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use uuid::Uuid;
 
@@ -54,7 +55,7 @@ struct Lane {
 impl Lane {
     fn batcher(&self, queue: &str) -> Arc<Batcher<Sender>> {
         let key = (Handle::current().id(), queue.to_owned());
-        let mut batchers = self.batchers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut batchers = self.batchers.lock();
         if let Some(batcher) = batchers.get(&key) {
             return Arc::clone(batcher);
         }

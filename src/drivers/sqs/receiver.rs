@@ -1,10 +1,10 @@
 //! Receives the messages of one queue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::types::{Message as SqsMessage, MessageSystemAttributeName};
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::connection::{Effect, LIMIT};
@@ -58,7 +58,7 @@ impl Receiver {
         if !queue.name().is_fifo() {
             return Ok((self.request(queue, max, wait, None).await?, now));
         }
-        let failed = || self.failed_requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = || self.failed_requests.lock();
         let earlier = failed().pop().filter(|(_, start)| now.saturating_duration_since(*start) < REPEATS_FOR);
         let (id, start) = earlier.unwrap_or_else(|| (Uuid::new_v4().to_string(), now));
         let received =

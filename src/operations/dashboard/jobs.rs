@@ -1,9 +1,10 @@
 //! Owns the tasks that read dead letters or change a queue, and remembers the changes.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -76,10 +77,6 @@ pub(super) enum Work {
     Live(Box<live::Plan>),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn place(status: &QueueStatus) -> &str {
     status.dead_letter_queue.as_ref().unwrap_or(&status.queue)
 }
@@ -134,7 +131,7 @@ impl Jobs {
         work: impl Future<Output = Result<T>> + Send + 'static,
         finish: impl FnOnce(Result<T>) -> R + Send + 'static,
     ) -> JoinHandle<R> {
-        let turn = Arc::clone(lock(&self.turns).entry(place(status).to_owned()).or_default());
+        let turn = Arc::clone(self.turns.lock().entry(place(status).to_owned()).or_default());
         self.tasks.spawn(async move {
             match stop.run_until_cancelled(turn.lock()).await {
                 Some(_turn) => finish(work.await),
@@ -217,7 +214,7 @@ impl Jobs {
     fn add(&self, job: Job, work: Work) -> Arc<Job> {
         let job =
             Arc::new(Job { planned_at: self.clock.now(), stage: Mutex::new(Stage::Planned(work)), ..job });
-        let mut jobs = lock(&self.jobs);
+        let mut jobs = self.jobs.lock();
         if let Some(oldest) = jobs.iter().position(|job| !job.is_running()).filter(|_| jobs.len() >= MAX_JOBS)
         {
             jobs.remove(oldest);
@@ -228,7 +225,7 @@ impl Jobs {
 
     /// Returns a job, unless it is forgotten or was not confirmed in time.
     pub(super) fn find(&self, id: &str) -> Option<Arc<Job>> {
-        let (mut jobs, now) = (lock(&self.jobs), self.clock.now());
+        let (mut jobs, now) = (self.jobs.lock(), self.clock.now());
         jobs.retain(|job| {
             now < after(job.planned_at, CONFIRMATION_LIMIT) || !matches!(*job.stage(), Stage::Planned(_))
         });
@@ -236,7 +233,7 @@ impl Jobs {
     }
 
     pub(super) fn running_on(&self, status: &QueueStatus) -> Option<Arc<Job>> {
-        lock(&self.jobs).iter().find(|job| place(&job.status) == place(status) && job.is_running()).cloned()
+        self.jobs.lock().iter().find(|job| place(&job.status) == place(status) && job.is_running()).cloned()
     }
 
     /// Starts a job. Does nothing if it was started before, as by a double click.
@@ -282,7 +279,7 @@ impl Drop for Jobs {
 
 impl Job {
     pub(super) fn stage(&self) -> MutexGuard<'_, Stage> {
-        lock(&self.stage)
+        self.stage.lock()
     }
 
     fn is_running(&self) -> bool {

@@ -1,9 +1,10 @@
 //! Counts the queues while a page or a scrape asks for them. All callers share one count, which bounds the load on the broker.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -71,8 +72,7 @@ impl Monitor {
                 let queues = overview.read().await;
                 board.send_modify(|board| board.end(queues, clock.now()));
             });
-            *self.counting.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(AbortOnDropHandle::new(count));
+            *self.counting.lock() = Some(AbortOnDropHandle::new(count));
         }
         let (mut board, is_first) = (self.board.subscribe(), self.board.borrow().ended.is_none());
         let counted = async { board.wait_for(|board| board.started_at.is_none()).await.is_ok() };

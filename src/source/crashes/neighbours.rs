@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{self, Handle};
 use tokio::sync::Notify;
 
@@ -22,7 +23,7 @@ struct Group {
 
 impl Group {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the result of `change`, and wakes the members if it is true.
@@ -62,7 +63,7 @@ fn next_number() -> u64 {
 
 fn current_group() -> Arc<Group> {
     let Ok(runtime) = Handle::try_current().map(|runtime| runtime.id()) else { return Arc::default() };
-    let mut groups = GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut groups = GROUPS.lock();
     groups.retain(|(_, group)| group.strong_count() > 0);
     let known = groups.iter().filter(|(id, _)| *id == runtime).find_map(|(_, group)| group.upgrade());
     known.unwrap_or_else(|| {

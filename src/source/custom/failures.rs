@@ -1,9 +1,10 @@
 //! Spaces out the calls of a `receive` that keeps failing, and logs its errors.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::LOG;
 use crate::backoff::Backoff;
@@ -82,6 +83,6 @@ impl Failures {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Pause>> {
-        self.last_pause.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_pause.lock()
     }
 }

@@ -4,10 +4,11 @@
 //! checkpoints and committing them, and a rebalance takes that lock before it gives a partition away.
 
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
@@ -22,7 +23,7 @@ use crate::drivers::kafka::feed::{Feed, Ownership};
 use crate::drivers::kafka::inspector::Inspector;
 use crate::drivers::kafka::native::commits::write_as_member;
 use crate::drivers::kafka::options::RENEWAL_INTERVAL;
-use crate::drivers::kafka::threads::{lock, panicked};
+use crate::drivers::kafka::threads::panicked;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time between warnings while commits fail. They do so in each rebalance, so the first failure gets none.
@@ -44,7 +45,7 @@ pub(super) struct Requests {
 impl Requests {
     /// Starts a commit now, and returns its result.
     pub(super) fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
-        let ((waiter, result), mut waiters) = (oneshot::channel(), lock(&self.waiters));
+        let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
         waiters.retain(|waiter| !waiter.is_closed());
         waiters.push(waiter);
         self.changed.notify_one();
@@ -53,14 +54,14 @@ impl Requests {
 
     /// Returns the time for which the member has waited for the coordinator to reply.
     pub(super) fn age(&self) -> Duration {
-        lock(&self.pending_since).map_or(Duration::ZERO, |since| SystemClock.now() - since)
+        self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
     }
 
     /// Waits for the time of the next commit.
     fn next(&self, interval: Duration) -> Vec<Waiter> {
-        let waited =
-            self.changed.wait_timeout_while(lock(&self.waiters), interval, |waiters| waiters.is_empty());
-        take(&mut waited.unwrap_or_else(PoisonError::into_inner).0)
+        let mut waiters = self.waiters.lock();
+        self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);
+        take(&mut waiters)
     }
 }
 
@@ -72,9 +73,9 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
         let waiters = group.shared.commits.next(options.commit_interval);
         if has_ended() {
             // The next consumer of the member serves them, and until then their time limits apply.
-            return lock(&group.shared.commits.waiters).extend(waiters);
+            return group.shared.commits.waiters.lock().extend(waiters);
         }
-        let (mut committer, feeds) = (lock(&group.committer), group.shared.feeds());
+        let (mut committer, feeds) = (group.committer.lock(), group.shared.feeds());
         if renew_at <= SystemClock.now() {
             renew_at = after(SystemClock.now(), RENEWAL_INTERVAL);
             for feed in feeds.iter().filter(|feed| !feed.is_closed()) {
@@ -118,12 +119,12 @@ impl Committer {
     pub(super) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
         let group @ Group { shared, .. } = &consumer.context().inner;
         identify_before_renewal(group, feeds);
-        lock(&shared.commits.pending_since).get_or_insert(SystemClock.now());
+        shared.commits.pending_since.lock().get_or_insert(SystemClock.now());
         let result = self.commit_changes(consumer, feeds);
         if !result.as_ref().is_err_and(is_unanswered) {
-            *lock(&shared.commits.pending_since) = None;
+            *shared.commits.pending_since.lock() = None;
         }
-        *lock(&shared.commits.failure) = result.clone().err();
+        *shared.commits.failure.lock() = result.clone().err();
         let (now, warn_at) = (SystemClock.now(), self.warn_at.take());
         if let Err(error) = &result {
             let (group, error) = (&shared.first.group, Chain(error));

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::rebalance::{Consumer, Group};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::connection::Context;
-use crate::drivers::kafka::threads::{TICK, lock, pause};
+use crate::drivers::kafka::threads::{TICK, pause};
 use crate::error::Escaped;
 
 /// Suspends the feeds of a member while it has no session, until it has `ended`. The session resumes them.
@@ -53,7 +53,7 @@ fn lacks_heartbeats(context: &Context<Group>) -> bool {
 }
 
 fn is_rebalancing(context: &Context<Group>) -> bool {
-    context.signals.is_joining() || lock(&context.inner.shared.revoking_since).is_some()
+    context.signals.is_joining() || context.inner.shared.revoking_since.lock().is_some()
 }
 
 /// Returns true if a commit has no reply, and the member cannot send its join either.

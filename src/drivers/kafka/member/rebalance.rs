@@ -1,10 +1,11 @@
 //! Takes over partitions, and gives them away. The callback runs inside a poll, and the group waits for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
 use rdkafka::types::RDKafkaRespErr;
@@ -23,7 +24,7 @@ use crate::drivers::kafka::feed::{Feed, Partition};
 use crate::drivers::kafka::inspector::{ByPartition, Inspector, bounds, without};
 use crate::drivers::kafka::names::Role;
 use crate::drivers::kafka::options::Start;
-use crate::drivers::kafka::threads::{TICK, lock};
+use crate::drivers::kafka::threads::TICK;
 use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time limit for finding the ends at which a new group starts.
@@ -78,7 +79,7 @@ impl ConsumerContext for Context<Group> {
         // That holds for both protocols.
         let is_last = is_cooperative && group.is_closing.load(SeqCst);
         if is_last {
-            moved = lock(&group.owned).clone();
+            moved = group.owned.lock().clone();
             group.is_released.store(true, SeqCst);
         }
         let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS && !is_last {
@@ -90,7 +91,7 @@ impl ConsumerContext for Context<Group> {
             if is_cooperative { consumer.incremental_unassign(&none) } else { consumer.unassign() }
         };
         if let Err(error) = answered {
-            *lock(&group.failure) = Some(Request::read("receive", &group.shared.first).failed(error));
+            *group.failure.lock() = Some(Request::read("receive", &group.shared.first).failed(error));
         }
     }
 }
@@ -119,12 +120,12 @@ impl Group {
     }
 
     pub(super) fn owned(&self, feed: &Feed) -> Vec<i32> {
-        lock(&self.owned).get(&feed.topic.name).into_iter().flatten().copied().collect()
+        self.owned.lock().get(&feed.topic.name).into_iter().flatten().copied().collect()
     }
 
     /// Ends the join of a member that gets no partitions. With the new protocol, librdkafka reports no empty assignment.
     pub(super) fn note_heartbeats(&self, count: u64) {
-        if lock(&self.spare_from).is_some_and(|needed| count >= needed) {
+        if self.spare_from.lock().is_some_and(|needed| count >= needed) {
             self.assign(ByTopic::new());
         }
     }
@@ -133,10 +134,10 @@ impl Group {
     fn assign(&self, added: ByTopic) {
         for (topic, partitions) in added {
             tracing::debug!(target: LOG, topic, ?partitions, "partitions are assigned");
-            lock(&self.owned).entry(topic).or_default().extend(partitions);
+            self.owned.lock().entry(topic).or_default().extend(partitions);
         }
-        *lock(&self.lost_at) = None;
-        *lock(&self.spare_from) = None;
+        *self.lost_at.lock() = None;
+        *self.spare_from.lock() = None;
         self.is_assigned.store(true, SeqCst);
     }
 
@@ -162,8 +163,8 @@ impl Group {
             true
         });
 
-        *lock(&self.shared.revoking_since) = Some(SystemClock.now());
-        let mut committer = lock(&self.committer);
+        *self.shared.revoking_since.lock() = Some(SystemClock.now());
+        let mut committer = self.committer.lock();
         let is_committed = || !each(|partition| !partition.is_committed());
         // A mere renewal gets one try.
         let commit = |_| match committer.commit(consumer, &feeds) {
@@ -177,14 +178,14 @@ impl Group {
                 records will be redelivered";
             tracing::warn!(target: LOG, partitions = ?moved, error = %Escaped(Chain(&error)), "{}", Escaped(&text));
         }
-        *lock(&self.shared.revoking_since) = None;
+        *self.shared.revoking_since.lock() = None;
         for feed in &feeds {
             feed.remove(|id| moved[&feed.topic.name].contains(&id));
         }
-        *lock(&self.lost_at) = consumer.assignment_lost().then(|| SystemClock.now());
-        *lock(&self.spare_from) =
+        *self.lost_at.lock() = consumer.assignment_lost().then(|| SystemClock.now());
+        *self.spare_from.lock() =
             consumer.assignment_lost().then(|| consumer.context().signals.heartbeats() + SPARE_HEARTBEATS);
-        let mut owned = lock(&self.owned);
+        let mut owned = self.owned.lock();
         for (topic, partitions) in moved {
             tracing::debug!(target: LOG, topic, ?partitions, "partitions are revoked");
             owned.entry(topic.clone()).and_modify(|owned| owned.retain(|id| !partitions.contains(id)));

@@ -19,7 +19,7 @@ use crate::drivers::kafka::clients::Clients;
 use crate::drivers::kafka::connection::partitions;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::inspector::{Inspector, without};
-use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, pause};
+use crate::drivers::kafka::threads::{TICK, cannot_spawn, pause};
 use crate::drivers::thread_logs::with_logs;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
@@ -150,7 +150,7 @@ fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
         lease.unpark();
         drop(shared.commits.commit()); // wakes the committer
         // From here on, the consumer repeats no join, which would hold up its last commit and its leave.
-        if stop.is_cancelled() && !shared.resigns.load(SeqCst) && !lock(&group.owned).is_empty() {
+        if stop.is_cancelled() && !shared.resigns.load(SeqCst) && !group.owned.lock().is_empty() {
             group.is_closing.store(true, SeqCst);
             consumer.close_queue().map_err(|error| Request::read("close", &shared.first).failed(error))?;
         }
@@ -165,7 +165,7 @@ fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
 fn leave(consumer: &Consumer, resigns: bool) {
     let context = consumer.context();
     let (options, group) = (&context.cluster.options, &context.inner);
-    let has_partitions = || !lock(&group.owned).is_empty();
+    let has_partitions = || !group.owned.lock().is_empty();
     if !resigns
         && (has_partitions() || options.is_static(&group.shared.first) || !options.has_classic_protocol())
     {
@@ -209,7 +209,7 @@ impl Session<'_> {
             {
                 self.note(error)?;
             }
-            if let Some(error) = lock(&self.group.failure).take() {
+            if let Some(error) = self.group.failure.lock().take() {
                 return Err(error.into());
             }
             self.group.note_heartbeats(context.signals.heartbeats());
@@ -254,7 +254,7 @@ impl Session<'_> {
 
     /// Returns true if the last source is closing, and a join could hold up the commit for which it waits.
     fn needs_last_commit(&self) -> bool {
-        let is_ending = lock(&self.shared.roster).attached == 0;
+        let is_ending = self.shared.roster.lock().attached == 0;
         is_ending
             && self.consumer.context().cluster.options.has_classic_protocol()
             && self.shared.feeds().iter().any(|feed| !feed.assignment().is_committed())
@@ -274,12 +274,12 @@ impl Session<'_> {
 
     /// Subscribes to the topics of the open feeds, once no further source seems to follow.
     fn update_subscription(&mut self) -> Result<()> {
-        let (mut roster, now) = (lock(&self.shared.roster), SystemClock.now());
+        let (mut roster, now) = (self.shared.roster.lock(), SystemClock.now());
         roster.feeds.retain(|feed| {
             let topic = &feed.topic.name;
             !feed.is_closed()
                 || self.subscribed.contains_key(topic)
-                || lock(&self.group.owned).contains_key(topic)
+                || self.group.owned.lock().contains_key(topic)
         });
         let open = roster.feeds.iter().filter(|feed| !feed.is_closed());
         let is_current = open.clone().count() == self.subscribed.len()
@@ -400,7 +400,10 @@ impl Session<'_> {
         let is_connected = context.probe(self.consumer.client(), "commit", Some(&self.shared.first.name));
         let failure = self.shared.failure();
         // Other brokers can still answer while the coordinator is away. A member that it has dropped commits nothing.
-        let is_dropped = lock(&self.group.lost_at)
+        let is_dropped = self
+            .group
+            .lost_at
+            .lock()
             .is_some_and(|at| failure.is_some() || after(at, SILENCE_LIMIT) <= SystemClock.now());
         // A join shows that the coordinator accepts connections. It can hold up commits for a whole rebalance, which gets
         // a warning from the committer.

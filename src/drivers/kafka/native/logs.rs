@@ -4,15 +4,14 @@
 //! deleted partition, librdkafka 2.16 logs that, waits for its own lock, and hangs for good.
 
 use std::ffi::CStr;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rdkafka::client::Client;
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{ClientContext, bindings as rd};
 
 use super::requests::{Owned, Queue};
-use crate::drivers::kafka::threads::lock;
 
 /// The levels in the order of their numbers, without the last one.
 const LEVELS: [Level; 7] =
@@ -46,14 +45,14 @@ impl Logs {
         if result != rd::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR {
             return Err(KafkaError::Global(result.into()));
         }
-        *lock(&self.0) = Some(LogQueue(queue));
+        *self.0.lock() = Some(LogQueue(queue));
         let _diversion = Diversion(self);
         Ok(task())
     }
 
     /// Passes all waiting lines to the context.
     pub(in crate::drivers::kafka) fn serve(&self, context: &impl ClientContext) {
-        let Some(LogQueue(queue)) = &*lock(&self.0) else { return };
+        let Some(LogQueue(queue)) = &*self.0.lock() else { return };
         // SAFETY: A poll returns null or an event that belongs to the caller. The texts of a log event live as long as it does.
         unsafe {
             while let Ok(event) = Owned::new(rd::rd_kafka_queue_poll(queue.0, 0), rd::rd_kafka_event_destroy)
@@ -72,6 +71,6 @@ impl Logs {
 
 impl Drop for Diversion<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0).take();
+        self.0.0.lock().take();
     }
 }

@@ -5,12 +5,13 @@
 //! here. They are only woken in order, and `publish_all` polls them in the order in which they were woken.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use futures::future::lazy;
 use futures::{pending, poll};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{AcquireError, Semaphore, SemaphorePermit};
 
 pub(super) struct Places {
@@ -78,7 +79,7 @@ impl Places {
     }
 
     fn lock_waking(&self) -> MutexGuard<'_, ()> {
-        self.waking.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waking.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! Replaces a delivery with a copy, and creates the queue for it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::RabbitDriver;
@@ -38,7 +39,7 @@ struct Refusal(Mutex<Option<(Instant, Error)>>);
 
 impl Refusal {
     async fn guard(&self, command: impl Future<Output = Result<()>>) -> Result<()> {
-        let last = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.0.lock();
         if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
             return Err(error.clone());
         }
@@ -126,7 +127,7 @@ impl RabbitDriver {
 
     async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
         let outcome = {
-            let mut declaring = self.copies.declaring.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut declaring = self.copies.declaring.lock();
             declaring.retain(|_, outcome| !outcome.initialized());
             Arc::clone(declaring.entry(queue.to_owned()).or_default())
         };

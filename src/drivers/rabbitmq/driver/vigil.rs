@@ -2,10 +2,11 @@
 //!
 //! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Escaped;
@@ -75,7 +76,7 @@ impl Vigil {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
-        self.slot.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).open().map(work)
+        self.slot.upgrade()?.lock().open().map(work)
     }
 
     /// Returns the progress of the consumer, if the broker may push a message to it.
@@ -106,7 +107,7 @@ impl Vigil {
         self.client.publisher.leave(&self.host, |_| true);
         self.client.consuming.leave(&self.host);
         if let Some(slot) = self.slot.upgrade() {
-            slot.lock().unwrap_or_else(PoisonError::into_inner).close();
+            slot.lock().close();
         }
     }
 }
