@@ -126,10 +126,20 @@ pub(crate) fn seed(id: &str) -> u64 {
 }
 
 /// Maps an attempt and a seed to a number from 0 to 1, with the finalizer of SplitMix64.
+///
+/// Replicas of different releases must compute the same delays, and users' tests assert on them. fastrand does not fit,
+/// because it has changed its numbers in a minor release (2.1).
 pub(crate) fn random_share(attempt: u32, seed: u64) -> f64 {
     let mut mixed = (seed ^ u64::from(attempt).rotate_left(32)).wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^= mixed >> 31;
     (mixed >> 11) as f64 / (1_u64 << 53) as f64
+}
+
+#[test]
+fn the_jitter_is_the_same_in_every_release() {
+    // The published first values of FNV-1a for "a", and of SplitMix64 for the seed 0.
+    assert_eq!(seed("a"), 0xaf63_dc4c_8601_ec8c);
+    assert_eq!(random_share(0, 0), (0xe220_a839_7b1d_cdaf_u64 >> 11) as f64 / (1_u64 << 53) as f64);
 }

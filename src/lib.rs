@@ -145,6 +145,8 @@ mod renamed;
 #[cfg(feature = "json")]
 pub mod router;
 pub mod source;
+#[doc(hidden)]
+pub mod text;
 pub mod topology;
 mod warnings;
 

@@ -16,6 +16,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
 use crate::network::tls::trust_store_fix;
+use crate::text::shorten;
 
 /// A connection to the management API for one call of [`Admin`].
 pub(super) struct Api {
@@ -185,7 +186,7 @@ impl Api {
             (Value::Null, Value::Null) => NOT_RABBITMQ.to_owned(),
             (Value::Null, reason) | (reason, _) => {
                 let reason = reason.as_str().map_or_else(|| reason.to_string(), str::to_owned);
-                self.secrets.hide(&reason).chars().take(MAX_REASON).collect()
+                shorten(&self.secrets.hide(&reason), MAX_REASON)
             }
         };
         let fix = match kind {

@@ -1,6 +1,9 @@
 //! The settings of RabbitMQ policies that delete messages, dead letters or retries, and the warning about them.
 
 use std::fmt;
+use std::time::Duration;
+
+use crate::text;
 
 /// The settings that threaten the messages of one queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -116,13 +119,9 @@ impl fmt::Display for Hazard {
         let Self { policy, is_operator, limit, value } = self;
         let kind = if *is_operator { "operator policy" } else { "policy" };
         write!(f, "{kind} {policy:?} sets `{}` to ", limit.key())?;
-        match (limit, value) {
-            (Limit::MaxLength | Limit::MaxLengthBytes | Limit::Deliveries, _) => write!(f, "{value}"),
-            (_, ..2_000) => write!(f, "{value} ms"),
-            (_, ..120_000) => write!(f, "{} s", value / 1_000),
-            (_, ..7_200_000) => write!(f, "{} min", value / 60_000),
-            (_, ..172_800_000) => write!(f, "{} h", value / 3_600_000),
-            _ => write!(f, "{} days", value / 86_400_000),
+        match limit {
+            Limit::MaxLength | Limit::MaxLengthBytes | Limit::Deliveries => write!(f, "{value}"),
+            _ => f.write_str(&text::duration(Duration::from_millis(*value))),
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct FailingKey {
 
 impl FailingKey {
     pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
-        let text = text.map(|text| text.chars().take(LONGEST_TEXT).collect());
+        let text = text.map(|text| crate::text::shorten(text, LONGEST_TEXT));
         let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
         Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
     }

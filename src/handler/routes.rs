@@ -13,6 +13,7 @@ use rustc_hash::FxHashMap;
 
 use super::guard::caught;
 use crate::message::Message;
+use crate::text::cut;
 
 /// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
 #[cfg(feature = "json")]
@@ -128,9 +129,9 @@ impl Routes {
     }
 }
 
-/// Cuts a kind for events and logs. It comes from the producer, and can be as long as a body.
-pub(crate) fn shorten(kind: &str) -> &str {
-    kind.char_indices().nth(255).map_or(kind, |(end, _)| &kind[..end])
+/// Cuts a kind as a dead letter does. It comes from the producer, and can be as long as a body.
+pub(crate) fn cut_kind(kind: &str) -> &str {
+    cut(kind, 255)
 }
 
 impl fmt::Debug for Routes {

@@ -1,13 +1,13 @@
 //! Remembers when each unknown kind was first seen, so that its messages wait for a newer process for a limited time.
 
-use std::collections::HashMap;
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
+use hashlink::LruCache;
 use parking_lot::Mutex;
 
 use super::error::HandlerError;
-use super::routes::shorten;
+use super::routes::cut_kind;
 
 const LOG: &str = "windlass::router";
 
@@ -40,13 +40,16 @@ pub(crate) struct Sighting<'a> {
     pub(crate) has_exact_attempts: bool,
 }
 
-#[derive(Default)]
 struct Seen {
     /// The times of the first and of the last message of each kind.
-    times: HashMap<Box<str>, (Instant, Instant)>,
-    /// The time at which a full memory was last searched for old kinds.
-    swept_at: Option<Instant>,
+    times: LruCache<Box<str>, (Instant, Instant)>,
     logged: usize,
+}
+
+impl Default for Seen {
+    fn default() -> Self {
+        Self { times: LruCache::new(MAX_KINDS), logged: 0 }
+    }
 }
 
 impl Seen {
@@ -59,12 +62,9 @@ impl Seen {
             }
             return (since(*first), false);
         }
-        if self.times.len() == MAX_KINDS && self.swept_at.is_none_or(|at| since(at) >= MINUTE) {
-            // No postponed message stays away for this long.
-            self.times.retain(|_, (_, last)| since(*last) < PATIENCE);
-            self.swept_at = Some(now);
-        }
-        if self.times.len() == MAX_KINDS {
+        // A kind may give up its place only after it has stayed away for longer than any postponed message.
+        let is_in_use = |(_, (_, last)): (_, &(Instant, Instant))| since(*last) < PATIENCE;
+        if self.times.len() == MAX_KINDS && self.times.iter().next().is_some_and(is_in_use) {
             return (PATIENCE, false);
         }
         self.times.insert(kind.into(), (now, now));
@@ -84,7 +84,7 @@ impl UnknownKinds {
 
     #[cfg(feature = "json")]
     pub(crate) fn ignore(&self, kind: &str, Sighting { queue, now, .. }: Sighting<'_>) {
-        let kind = shorten(kind);
+        let kind = cut_kind(kind);
         if self.note(kind, now).1 {
             tracing::info!(
                 target: LOG, queue, kind,
@@ -95,7 +95,7 @@ impl UnknownKinds {
 
     /// Returns the error that postpones or dead-letters a message of this kind.
     pub(crate) fn refuse(&self, kind: &str, sighting: Sighting<'_>) -> HandlerError {
-        let kind = shorten(kind);
+        let kind = cut_kind(kind);
         let (age, is_new) = self.note(kind, sighting.now);
         if is_new {
             tracing::warn!(

@@ -1,16 +1,17 @@
 //! Recognizes a message when it is delivered again, with a bounded memory.
 
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
-use std::mem::take;
 
+use hashlink::LruCache;
 use rustc_hash::FxBuildHasher;
 
 use super::Message;
 
-/// The number of messages in each generation.
-const GENERATION: usize = 100_000;
+/// The number of messages that are remembered.
+const CAPACITY: usize = 100_000;
 
 /// The headers that RabbitMQ changes with each delivery.
 const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
@@ -45,89 +46,95 @@ impl Message {
     }
 }
 
-/// A value for each of the last 100,000 to 200,000 messages that were given one.
+/// A value for each of the last 100,000 messages that were given one.
 ///
-/// Other consumers may settle these messages. So the older generation is forgotten when the newer one is full.
-#[derive(Default)]
+/// Other consumers may settle these messages, so the one with the oldest change is forgotten to make room.
 pub(crate) struct RecentMessages<V> {
-    newer: Generation<V>,
-    older: Generation<V>,
+    /// Each value with the quick hash of its message, by the fingerprint.
+    values: LruCache<u64, (V, u64)>,
+    /// The number of values with each quick hash. It saves hashing the bodies of all other messages.
+    quick_hashes: HashMap<u64, u32>,
 }
 
-#[derive(Default)]
-struct Generation<V> {
-    by_fingerprint: HashMap<u64, V>,
-    /// Has an entry for each value, and for some removed ones. It saves hashing the bodies of all other messages.
-    quick_hashes: HashSet<u64>,
+impl<V> Default for RecentMessages<V> {
+    fn default() -> Self {
+        Self { values: LruCache::new(CAPACITY), quick_hashes: HashMap::new() }
+    }
 }
 
 impl<V: Copy + Default> RecentMessages<V> {
     /// Returns the value of a message, or the default.
     #[inline]
     pub(crate) fn get(&self, message: &Message) -> V {
-        let find = |key| self.newer.by_fingerprint.get(&key).or(self.older.by_fingerprint.get(&key));
-        self.key(message).and_then(find).copied().unwrap_or_default()
+        self.key(message).and_then(|key| self.values.peek(&key)).map_or_else(V::default, |(value, _)| *value)
     }
 
     /// Changes the value of a message. Returns the new value.
     pub(crate) fn update(&mut self, message: &Message, change: impl FnOnce(&mut V)) -> V {
         let mut value = self.remove(message);
         change(&mut value);
-        if self.newer.by_fingerprint.len().max(self.newer.quick_hashes.len()) >= GENERATION {
-            self.older = take(&mut self.newer);
+        if self.values.len() == CAPACITY
+            && let Some((_, (_, hash))) = self.values.remove_lru()
+        {
+            self.release(hash);
         }
-        self.newer.quick_hashes.insert(message.quick_hash());
-        self.newer.by_fingerprint.insert(message.fingerprint(), value);
+        let hash = message.quick_hash();
+        *self.quick_hashes.entry(hash).or_default() += 1;
+        // A first delivery without an id replaces the value of an equal message.
+        if let Some((_, hash)) = self.values.insert(message.fingerprint(), (value, hash)) {
+            self.release(hash);
+        }
         value
     }
 
     /// Forgets a message. Returns its value, or the default.
     pub(crate) fn remove(&mut self, message: &Message) -> V {
-        let Some(key) = self.key(message) else { return V::default() };
-        self.newer.remove(key).or_else(|| self.older.remove(key)).unwrap_or_default()
+        let Some((value, hash)) = self.key(message).and_then(|key| self.values.remove(&key)) else {
+            return V::default();
+        };
+        self.release(hash);
+        value
+    }
+
+    fn release(&mut self, quick_hash: u64) {
+        if let Entry::Occupied(mut count) = self.quick_hashes.entry(quick_hash) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 
     /// Returns `None` in the usual case that there is nothing to find.
     #[inline]
     fn key(&self, message: &Message) -> Option<u64> {
-        let is_empty = self.newer.quick_hashes.is_empty() && self.older.quick_hashes.is_empty();
-        if is_empty { None } else { self.key_if_known(message) }
+        if self.quick_hashes.is_empty() { None } else { self.key_if_known(message) }
     }
 
     fn key_if_known(&self, message: &Message) -> Option<u64> {
-        let hash = message.quick_hash();
-        let may_be_known = message.may_be_redelivered()
-            && (self.newer.quick_hashes.contains(&hash) || self.older.quick_hashes.contains(&hash));
+        let may_be_known =
+            message.may_be_redelivered() && self.quick_hashes.contains_key(&message.quick_hash());
         may_be_known.then(|| message.fingerprint())
-    }
-}
-
-impl<V> Generation<V> {
-    fn remove(&mut self, key: u64) -> Option<V> {
-        let value = self.by_fingerprint.remove(&key)?;
-        if self.by_fingerprint.is_empty() {
-            self.quick_hashes = HashSet::new();
-        }
-        Some(value)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{GENERATION, RecentMessages};
+    use super::{CAPACITY, RecentMessages};
     use crate::message::Message;
 
     #[test]
-    fn a_message_is_remembered_for_two_generations() {
+    fn a_message_is_remembered_until_newer_ones_need_its_place() {
         let (mut recent, message) = (RecentMessages::<u32>::default(), Message::new("a"));
         assert_eq!([(); 2].map(|()| recent.update(&message, |count| *count += 1)), [1, 2]);
         assert_eq!(recent.get(&message.clone().with_body("b")), 0);
-        for expected in [2, 0] {
-            for _ in 0..GENERATION {
+        for (others, expected) in [(CAPACITY - 1, 2), (1, 0)] {
+            for _ in 0..others {
                 recent.update(&Message::new(""), |count| *count += 1);
             }
             assert_eq!(recent.get(&message), expected);
         }
+        assert_eq!(recent.quick_hashes.values().sum::<u32>() as usize, CAPACITY);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
 use super::{HeaderValue, Message};
+use crate::text::shorten;
 
 /// The length at which the error is cut. A retry must fit wherever a dead letter does.
 const MAX_ERROR_CHARACTERS: usize = 250;
@@ -33,10 +34,8 @@ impl Message {
         self.content.last_error.as_deref()
     }
 
-    pub(crate) fn with_last_error(self, mut error: String) -> Self {
-        if let Some((end, _)) = error.char_indices().nth(MAX_ERROR_CHARACTERS) {
-            error.replace_range(end.., "…");
-        }
+    pub(crate) fn with_last_error(self, error: String) -> Self {
+        let error = shorten(&error, MAX_ERROR_CHARACTERS);
         self.edit(|content| content.last_error = Some(error.into()))
     }
 

@@ -1,10 +1,10 @@
 //! The input from which a registered driver connects.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashlink::LruCache;
 use parking_lot::Mutex;
 
 use crate::connection::{ConnectionEvent, Credentials, Tls};
@@ -48,12 +48,12 @@ struct Shared {
     url: String,
     endpoint: Endpoint,
     /// The passwords of the latest logins, which may come from a file or a function.
-    logins: Mutex<VecDeque<String>>,
+    logins: Mutex<LruCache<String, ()>>,
 }
 
 impl ConnectRequest {
     pub(super) fn new(url: String, endpoint: Endpoint) -> Self {
-        Self(Arc::new(Shared { url, endpoint, logins: Mutex::default() }))
+        Self(Arc::new(Shared { url, endpoint, logins: Mutex::new(LruCache::new(REMEMBERED)) }))
     }
 
     /// Returns the URL as it was written, without the other settings. It can contain a password, so never log it.
@@ -115,10 +115,7 @@ impl ConnectRequest {
         Box::pin(async move {
             let login = self.0.endpoint.login().await?;
             if let Some(password) = &login.password {
-                let mut logins = self.0.logins.lock();
-                logins.retain(|earlier| earlier != password);
-                logins.push_front(password.clone());
-                logins.truncate(REMEMBERED);
+                self.0.logins.lock().insert(password.clone(), ());
             }
             Ok(login)
         })
@@ -159,7 +156,7 @@ impl ConnectRequest {
 
     /// Returns the passwords of the URL, of the settings and of the latest logins.
     pub(super) fn passwords(&self) -> Passwords {
-        let logins = self.0.logins.lock().clone();
+        let logins = self.0.logins.lock();
         // The URL as it was written has the passwords that the settings override.
         let written = Url::parse(&self.0.url, Dialect::STANDARD).ok();
         let of_urls = written.iter().chain([&self.0.endpoint.url]).flat_map(|url| {
@@ -171,7 +168,7 @@ impl ConnectRequest {
         });
         // A token can also stand in the place of the user.
         let whole = Some(&self.0.url).filter(|url| url.contains('@'));
-        Passwords::new(of_urls.chain(&logins).chain(whole))
+        Passwords::new(of_urls.chain(logins.iter().map(|(password, ())| password)).chain(whole))
     }
 }
 

@@ -7,11 +7,9 @@ use std::sync::Arc;
 
 use super::wording;
 use crate::codec::compression::plain_body;
+use crate::handler::routes::cut_kind;
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
-
-/// The length at which the record of a dead letter cuts a kind.
-const MAX_KIND_BYTES: usize = 255;
 
 /// A message must meet each condition that is set, with any of its values.
 #[derive(Clone, Default, PartialEq)]
@@ -34,7 +32,7 @@ impl Conditions {
         error: Option<&str>,
     ) -> bool {
         any_or_none(&self.ids, |id| id == message.id())
-            && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(shorten(kind)))
+            && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(cut_kind(kind)))
             && any_or_none(&self.keys, |key| has_key(message, key))
             && any_or_none(&self.errors, |text| error.is_some_and(|error| wording::contains(error, text)))
             && self.matches_headers(message)
@@ -64,12 +62,7 @@ fn has_key(message: &Message, key: &str) -> bool {
 /// Returns the kind that a router has recorded, or else the one that the publisher has set.
 pub(super) fn kind_of<'a>(message: &'a Message, letter: Option<&'a DeadLetter>) -> Option<&'a str> {
     let kind = letter.and_then(|letter| letter.cause.kind()).or_else(|| message.kind());
-    kind.filter(|kind| !kind.is_empty()).map(shorten)
-}
-
-/// Cuts a kind as a record does, so that it is the same with and without one.
-fn shorten(kind: &str) -> &str {
-    (0..=MAX_KIND_BYTES).rev().find_map(|end| kind.get(..end)).unwrap_or_default()
+    kind.filter(|kind| !kind.is_empty()).map(cut_kind)
 }
 
 /// Searches the body as people read it. A body that cannot be decompressed is searched as it was sent.

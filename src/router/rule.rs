@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::kinds::Reading;
 use crate::error::BoxError;
-use crate::handler::routes::{FindRoute, Routes, shorten};
+use crate::handler::routes::{FindRoute, Routes, cut_kind};
 use crate::message::Message;
 
 type Read = dyn Fn(&Message) -> Reading<'_> + Send + Sync;
@@ -75,7 +75,7 @@ impl FindRoute for Rule {
     fn find_route(&self, routes: &Routes, message: &Message) -> (usize, Option<Arc<str>>) {
         match self.choose(routes, message, self.read(message)) {
             Choice::Route(route) => (route, None),
-            Choice::Unknown(kind) => (Routes::OTHER, Some(shorten(&kind).into())),
+            Choice::Unknown(kind) => (Routes::OTHER, Some(cut_kind(&kind).into())),
             Choice::NoKind(_) => (Routes::OTHER, None),
         }
     }

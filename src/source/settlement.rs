@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backoff::Backoff;
+use crate::text::cut;
 
 /// The pauses of a worker or a loop after messages that returned at once, in a row. Without them, one such message could
 /// keep it busy.
@@ -187,12 +188,6 @@ impl Cause {
     pub fn detail(&self) -> Option<&str> {
         self.detail.as_deref()
     }
-}
-
-/// Cuts a string between two characters, after at most `max` bytes.
-fn cut(text: &str, max: usize) -> &str {
-    let end = (0..=max.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
 }
 
 impl From<&'static str> for Cause {

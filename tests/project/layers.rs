@@ -14,6 +14,7 @@ const LAYERS: [&[&str]; 7] = [
         "network",
         "precompiled",
         "queue",
+        "text",
         "topology",
         "warnings",
     ],

@@ -39,13 +39,13 @@ fn a_low_delivery_limit_gets_a_warning_if_it_drops_the_messages_of_our_queue() {
 fn an_expiry_is_found_before_its_queues_exist() {
     assert_eq!(
         warning(&[policy("tidy", r"\.wait\.", 0, json!({ "expires": 60_000 }))], &[], &[]).unwrap(),
-        "policy \"tidy\" sets `expires` to 60 s, so RabbitMQ will delete the queues that hold retries and delayed \
+        "policy \"tidy\" sets `expires` to 1m, so RabbitMQ will delete the queues that hold retries and delayed \
          messages, together with those messages; exclude `*.wait.*` from the policy's pattern"
     );
     let regular = [policy("tidy", ".*", 0, json!({ "expires": 9_000_000_000_u64 }))];
     assert_eq!(
         warning(&regular, &[policy("plan", ".*", 0, json!({ "expires": 2_419_200_000_u64 }))], &[]).unwrap(),
-        "operator policy \"plan\" sets `expires` to 28 days, so RabbitMQ will delete the dead-letter queue and the wait \
+        "operator policy \"plan\" sets `expires` to 28days, so RabbitMQ will delete the dead-letter queue and the wait \
          queues with their messages; ask the broker's administrator to exclude the dead-letter queue and `*.wait.*` from \
          the policy's pattern"
     );

@@ -10,11 +10,12 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use windlass::codec::{Codec, Decompress, Raw};
 use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::text::shorten;
 use windlass::{Error, ErrorKind, Message, Result};
 
 use super::args::letters::Changes;
 use super::args::{Consent, variable};
-use super::terminal::{Exit, Output, agrees, note, note_verbatim, printable, shorten, warn_of};
+use super::terminal::{Exit, Output, agrees, note, note_verbatim, printable, warn_of};
 use super::{files, views};
 
 /// The size of the largest file with a new body.

@@ -7,6 +7,7 @@ use windlass::clock::{Clock, SystemClock};
 use windlass::live::{Plan, WaitingMessage, WaitingMessages};
 use windlass::overview::Count;
 use windlass::source::SourceOptions;
+use windlass::text::age;
 use windlass::{Broker, Result};
 
 use super::args::live::{Messages, Selection, filtered};
@@ -14,7 +15,7 @@ use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
 use super::terminal::{
-    self, Exit, Output, Progress, age, agrees, cell, note, printable, sparse_table, stop_signal,
+    self, Exit, Output, Progress, agrees, cell, note, printable, sparse_table, stop_signal,
 };
 use super::views;
 

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
 use windlass::error::Chain;
 use windlass::overview::{Counts, Overview, QueueStatus, Trend, Verdict};
+use windlass::text::{age, shorten};
 use windlass::{Error, ErrorKind, Result};
 
 use super::args::Status;
-use super::terminal::{Exit, Output, age, note, printable, shorten, table};
+use super::terminal::{Exit, Output, note, printable, table};
 use super::views;
 
 /// Moves the cursor of a terminal to the top, and clears the screen.

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
 use windlass::overview::Count;
+use windlass::text::shorten;
 
 use super::advice;
 
@@ -211,11 +212,6 @@ pub(crate) fn sparse_table<const N: usize>(
     table.trim_fmt()
 }
 
-/// Returns the start of a text, with an ellipsis if that is not all.
-pub(crate) fn shorten(text: &str, characters: usize) -> String {
-    text.char_indices().nth(characters).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]))
-}
-
 /// Returns the start of a text as a cell of a table, in which escapes take room, too.
 pub(crate) fn cell(text: &str, characters: usize) -> String {
     shorten(&printable(&shorten(text, characters)), characters)
@@ -236,12 +232,6 @@ pub(crate) fn amount(count: Count) -> String {
 
 pub(crate) fn messages(count: Count) -> String {
     format!("{} message{}", amount(count), if count.value() == Some(1) { "" } else { "s" })
-}
-
-/// Returns a duration in its two largest units.
-pub(crate) fn age(age: Duration) -> String {
-    let exact = humantime::format_duration(Duration::from_secs(age.as_secs())).to_string();
-    Vec::from_iter(exact.split(' ').take(2)).join(" ")
 }
 
 /// Escapes characters that can control a terminal.

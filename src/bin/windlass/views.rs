@@ -10,9 +10,10 @@ use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::{Breakdown, CauseGroup, Summary};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
+use windlass::text::{age, shorten};
 
 use super::bodies::{self, Decoded, Plain, Shown};
-use super::terminal::{Output, age, amount, printable, shorten, sparse_table, table};
+use super::terminal::{Output, amount, printable, sparse_table, table};
 
 /// The number of groups in a table.
 const MAX_GROUPS: usize = 30;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use hashlink::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
@@ -36,9 +37,7 @@ pub(super) struct Cache<S> {
 
 /// Failures are kept apart from schemas, so that bad ids cannot evict good ones.
 struct State<S> {
-    /// Each schema, with the value of `uses` when it was last used.
-    schemas: HashMap<SchemaId, (Arc<S>, u64)>,
-    uses: u64,
+    schemas: LruCache<SchemaId, Arc<S>>,
     /// Each failure, with the end of its pause.
     failures: HashMap<SchemaId, (Error, Instant)>,
     /// The callers own and poll a lookup. So there is no task, and a lookup ends with its last caller.
@@ -51,9 +50,8 @@ struct State<S> {
 
 impl<S: Schema> Cache<S> {
     pub(super) fn new(client: Client) -> Arc<Self> {
-        let (schemas, failures, lookups) = Default::default();
-        let state =
-            Mutex::new(State { schemas, uses: 0, failures, lookups, timeout: None, down_since: None });
+        let (schemas, (failures, lookups)) = (LruCache::new(MAX_SCHEMAS), Default::default());
+        let state = Mutex::new(State { schemas, failures, lookups, timeout: None, down_since: None });
         Arc::new(Self { client, requests: Semaphore::new(MAX_REQUESTS), state })
     }
 
@@ -87,9 +85,7 @@ impl<S: Schema> Cache<S> {
     }
 
     fn known(&self, state: &mut State<S>, id: SchemaId) -> Option<Result<Arc<S>>> {
-        if let Some((schema, used)) = state.schemas.get_mut(&id) {
-            state.uses += 1;
-            *used = state.uses;
+        if let Some(schema) = state.schemas.get(&id) {
             return Some(Ok(Arc::clone(schema)));
         }
         let (error, end) = state.failures.get(&id)?;
@@ -162,13 +158,7 @@ impl<S> State<S> {
         self.timeout = None;
         match result {
             Ok(schema) => {
-                if self.schemas.len() >= MAX_SCHEMAS
-                    && let Some((&oldest, _)) = self.schemas.iter().min_by_key(|(_, (_, used))| *used)
-                {
-                    self.schemas.remove(&oldest);
-                }
-                self.uses += 1;
-                self.schemas.insert(id, (Arc::clone(schema), self.uses));
+                self.schemas.insert(id, Arc::clone(schema));
             }
             Err(error) => {
                 let failure = (error.clone(), after(now, PAUSE));

@@ -22,6 +22,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
 use crate::network::tls::trust_store_fix;
+use crate::text::shorten;
 
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
@@ -324,7 +325,7 @@ impl Client {
         };
         let reason = refusal
             .filter(|refusal| self.secrets.hide(&refusal.message) == refusal.message)
-            .map(|refusal| format!(" ({:?})", refusal.message.chars().take(MAX_REASON).collect::<String>()));
+            .map(|refusal| format!(" ({:?})", shorten(&refusal.message, MAX_REASON)));
         self.error(kind, format!("the registry replied {status}{}; {fix}", reason.unwrap_or_default()))
     }
 }

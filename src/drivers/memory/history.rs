@@ -8,6 +8,7 @@ use crate::engine::Action;
 use crate::error::ErrorKind;
 use crate::message::Message;
 use crate::source::{DeadLetter, Nack, Settlement};
+use crate::text::cut;
 
 const MAX_ENTRIES: usize = 10_000;
 
@@ -125,10 +126,10 @@ impl Log {
         self.dropped += u64::from(oldest.is_some());
         // A full log allocates nothing.
         let mut copy = oldest.map(|entry| entry.id).unwrap_or_default();
-        let end = (0..=id.len().min(MAX_ID_BYTES)).rfind(|end| id.is_char_boundary(*end)).unwrap_or(0);
+        let id = cut(id, MAX_ID_BYTES);
         copy.clear();
-        copy.reserve_exact(end);
-        copy.push_str(&id[..end]);
+        copy.reserve_exact(id.len());
+        copy.push_str(id);
         self.entries.push_back(HistoryEntry { id: copy, attempt, ending, at });
     }
 

@@ -1,6 +1,5 @@
 //! Chooses a server: among those of the URL, and those that their cluster has announced.
 
-use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +78,9 @@ impl Servers {
 
     /// Returns the servers of the URL in their order, and then the announced ones in a random order.
     fn candidates(&self) -> Vec<Server> {
-        let (known, random) = (self.known(), RandomState::new());
+        let known = self.known();
         let mut announced = known.announced.clone();
-        announced.sort_by_cached_key(|server| random.hash_one(server.address.to_string()));
+        fastrand::shuffle(&mut announced);
         let listed = self.options.hosts.iter().map(|host| Server { address: host.clone(), certified: None });
         let mut all: Vec<_> = listed.chain(announced).collect();
         all.sort_by_key(|server| known.avoided.iter().position(|address| *address == server.address));

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::errors::{classify, is_brief, is_denial, is_unsent};
 use super::http;
 use super::names::Name;
-use crate::backoff::{Backoff, seed};
+use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -208,7 +208,7 @@ impl Connection {
             if is_only_try || number == TRIES || !(is_brief(&error) || renews_login) {
                 return Err(unknown.unwrap_or(error));
             }
-            SystemClock.sleep(PAUSES.delay(number, seed(&uuid::Uuid::new_v4().to_string()))).await;
+            SystemClock.sleep(PAUSES.delay(number, fastrand::u64(..))).await;
             number += 1;
         }
     }

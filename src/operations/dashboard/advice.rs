@@ -1,7 +1,7 @@
 //! Explains a verdict to the person on call.
 
-use super::text::age;
 use crate::overview::{StuckReason, Verdict};
+use crate::text::age;
 
 /// Returns the title and the next step, if the verdict is a warning.
 pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {

@@ -12,10 +12,11 @@ use super::advice::advice;
 use super::chart::Chart;
 use super::page::{Frame, render};
 use super::selection::{List, Selection};
-use super::text::{self, age, number};
+use super::text::{self, number};
 use crate::error::{Chain, Escaped};
 use crate::overview::monitor::Board;
 use crate::overview::{Count, Counts, Flow, History, QueueStatus, Verdict};
+use crate::text::age;
 
 type Number = fn(&Counts) -> Count;
 

@@ -9,10 +9,14 @@ use super::marks::marked;
 use crate::json_lines::write_value;
 use crate::message::{HeaderValue, Message};
 use crate::overview::{Count, Trend};
+use crate::text::{age, cut};
 
 /// The limits for the shown part of a text, and of other bytes.
 const MAX_TEXT: usize = 32 << 10;
 const MAX_BINARY: usize = 4 << 10;
+
+/// The size of the longest character in bytes.
+const MAX_CHARACTER: usize = 4;
 
 /// The deepest indentation of JSON. It limits the growth of a text.
 const MAX_DEPTH: usize = 16;
@@ -72,16 +76,6 @@ pub(super) fn trend(Trend { per_second, gone_in }: Trend) -> Option<String> {
     )
 }
 
-/// Returns a duration in one unit.
-pub(super) fn age(age: Duration) -> String {
-    match age.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", number(seconds / 86_400)),
-    }
-}
-
 pub(super) fn ago(time: Option<SystemTime>, now: SystemTime) -> String {
     let time = time.filter(|time| *time > SystemTime::UNIX_EPOCH);
     time.map_or("–".into(), |time| format!("{} ago", age(now.duration_since(time).unwrap_or_default())))
@@ -89,23 +83,19 @@ pub(super) fn ago(time: Option<SystemTime>, now: SystemTime) -> String {
 
 /// Returns the start of a text, with an ellipsis if that is not all.
 pub(super) fn start(text: &str, room: usize) -> String {
-    Some(cut(text, room))
+    Some(fitting(text, room))
         .filter(|start| start.len() < text.len())
         .map_or_else(|| text.into(), |start| format!("{start}…"))
 }
 
 /// Returns the start that has room for this many letters. A mark takes the room of its eight.
-fn cut(text: &str, room: usize) -> &str {
-    let (mut marks, mut used) = (marked(first(text, room)).peekable(), 0);
+fn fitting(text: &str, room: usize) -> &str {
+    let (mut marks, mut used) = (marked(cut(text, room * MAX_CHARACTER)).peekable(), 0);
     let end = text.char_indices().find(|&(index, _)| {
         used += if marks.next_if(|(place, _)| *place == index).is_some() { 8 } else { 1 };
         used > room
     });
     end.map_or(text, |(end, _)| &text[..end])
-}
-
-fn first(text: &str, characters: usize) -> &str {
-    text.char_indices().nth(characters).map_or(text, |(end, _)| &text[..end])
 }
 
 pub(super) fn id(message: &Message, room: usize) -> String {
@@ -139,7 +129,7 @@ impl Body {
             let shown = &bytes[..bytes.len().min(MAX_BINARY)];
             return Self { kind: "binary", text: hex_dump(shown), is_cut: shown.len() < bytes.len() };
         };
-        let start = first(text, MAX_TEXT);
+        let start = cut(text, MAX_TEXT * MAX_CHARACTER);
         let is_json = match serde_json::from_str::<IgnoredAny>(start) {
             Ok(_) => true,
             Err(error) => {
@@ -147,7 +137,7 @@ impl Body {
             }
         };
         let (kind, formatted) = if is_json { ("JSON", indent(start)) } else { ("text", start.to_owned()) };
-        let shown = cut(&formatted, MAX_TEXT);
+        let shown = fitting(&formatted, MAX_TEXT);
         Self {
             kind,
             is_cut: start.len() < text.len() || shown.len() < formatted.len(),

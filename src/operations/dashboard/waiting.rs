@@ -13,12 +13,13 @@ use super::message::MessagePage;
 use super::page::{Frame, Page, render};
 use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
-use super::text::{self, age, number, start};
+use super::text::{self, number, start};
 use crate::codec::SchemaId;
 use crate::codec::compression::plain_body_within;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::live::WaitingMessage;
 use crate::message::Message;
+use crate::text::age;
 
 /// The size of the messages at which a page ends early, so that it loads in time.
 const MAX_BYTES: usize = 16 << 20;

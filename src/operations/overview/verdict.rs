@@ -1,5 +1,6 @@
 //! The conclusions about a queue.
 
+use crate::text::age;
 use std::fmt;
 use std::time::Duration;
 
@@ -60,21 +61,13 @@ impl fmt::Display for Verdict {
         match self {
             Self::Delayed => f.pad("only delayed messages"),
             Self::Storage => f.pad("no consumer expected"),
-            Self::NoAck(time) => f.pad(&format!("no ack for {}", rounded(*time))),
+            Self::NoAck(time) => f.pad(&format!("no ack for {}", age(*time))),
             Self::Growing => f.pad("falling behind"),
-            Self::Unchanged(time) => f.pad(&format!("no change for {}", rounded(*time))),
-            Self::KeyBlocked(time) => f.pad(&format!("key blocked for {}", rounded(*time))),
+            Self::Unchanged(time) => f.pad(&format!("no change for {}", age(*time))),
+            Self::KeyBlocked(time) => f.pad(&format!("key blocked for {}", age(*time))),
             Self::Stuck(reason) => reason.fmt(f),
             Self::Unknown | Self::Idle | Self::Moving => f.pad(self.name()),
         }
-    }
-}
-
-fn rounded(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3_600),
     }
 }
 

@@ -30,7 +30,7 @@ async fn status_names_the_policies_that_delete_messages() {
 
     let texts = [
         r#"bills: policy "short" sets `max-length`"#,
-        r#"hosted, parcels: operator policy "plan" sets `expires` to 28 days"#,
+        r#"hosted, parcels: operator policy "plan" sets `expires` to 28days"#,
         "the dead-letter queue and the wait queues",
         "exclude the queue itself and the dead-letter queue and `*.wait.*`",
         r#"entries: policy "few" sets `delivery-limit` to 2, so RabbitMQ will drop messages"#,

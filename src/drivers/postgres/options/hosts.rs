@@ -1,6 +1,5 @@
 //! Builds the list of hosts from `host`, `hostaddr` and `port`.
 
-use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -47,7 +46,7 @@ pub(super) fn read(parameters: &Parameters) -> Result<Vec<Host>> {
         |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));
     let mut hosts = (0..count).map(|index| host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
     if is_random(parameters)? {
-        hosts.sort_by_cached_key(|_| RandomState::new().hash_one(0));
+        fastrand::shuffle(&mut hosts);
     }
     Ok(hosts)
 }

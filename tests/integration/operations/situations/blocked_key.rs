@@ -96,7 +96,7 @@ async fn check(site: &Site) {
     let (_busy, failing) = receive_both(&source).await;
     assert_eq!(count(&site.broker).await.remark(), None);
     source.nack(failing, Nack::retry_after(FIVE_MINUTES, "down")).await.unwrap();
-    let texts = ["WARNING: key blocked for 5 min", r#"key "account-7""#, "messages list"];
+    let texts = ["WARNING: key blocked for 5m", r#"key "account-7""#, "messages list"];
     site.program.run("status --interval 0s").await.expect(0, &texts);
 
     site.program.run("messages run-now orders --yes").await.expect(0, &[]);
