@@ -1,12 +1,9 @@
 //! The codec for Avro with a schema in the registry.
 //!
-//! `docs/architecture.md` says why this is not apache-avro.
+//! `docs/architecture.md` says why this is neither apache-avro nor serde_avro_fast.
 
-mod budget;
 mod decimal;
-mod decoder;
 mod float;
-mod forms;
 mod input;
 mod json;
 mod logical;
@@ -26,7 +23,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::UnitDeserializer;
 
-use self::decoder::Decoder;
 use self::mismatch::Mismatch;
 use self::types::Kind;
 pub(super) use self::types::Types;
@@ -85,18 +81,43 @@ use crate::message::Message;
 /// | `uuid` | `Uuid`, `String` |
 /// | `date`, `time-*`, `timestamp-*`, `local-timestamp-*` | the number, or a type that serde stores as ISO 8601, as in chrono and jiff |
 ///
-/// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep. Converting
-/// the decimals, dates and times of one record may take 128 MiB, which is enough for about a million of them.
+/// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep. The
+/// decimals of one record may take 128 MiB as text, which is enough for several million of them.
 ///
 /// A float is rounded to the precision of a narrower float or a decimal, a decimal to that of a float, and a time down to its
 /// unit. Any other value that a type cannot hold is an error, except that `serde_json::Value` turns NaN and infinity into null.
-/// Inside an untagged enum, use numbers for all dates and times or for none, and likewise for decimals. With `flatten`, `tag`
-/// and `untagged`, a record may be read several times, so a plain struct is faster.
+///
+/// # `Value`, `flatten`, `tag` and `untagged`
+///
+/// A field of a plain struct tells the codec which form it needs. `serde_json::Value` does not, and neither does anything
+/// inside `#[serde(flatten)]`, `tag` or `untagged`, because serde reads that before it knows the types. These always get
+/// the same form:
+///
+/// | Avro | form | types that take it |
+/// |---|---|---|
+/// | a date or a time | the number | `i64`, or `DateTime<Utc>` with a module such as `chrono::serde::ts_micros` |
+/// | a decimal | text, such as `"12.50"` | `String`, `rust_decimal::Decimal` |
+/// | `uuid` | text | `Uuid`, `String` |
+///
+/// Another type is an error there, with three exceptions. As with JSON, serde turns a flattened `Option` that does not
+/// fit into `None`, an untagged enum goes on to its next variant, and `Bytes` takes the bytes of the text. To use any type
+/// of the first table, read into a plain struct.
 ///
 /// # Debezium and Kafka Connect
 ///
 /// Their dates, times and decimals, including `VariableScaleDecimal`, convert like those above. A `timestamp` column has no
 /// time zone, so read it into a type such as `NaiveDateTime`. [`decode_key`](Self::decode_key) returns the primary key.
+///
+/// Read a change event into a plain struct, not an enum with `#[serde(tag = "op")]`, so that its row can have such types:
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Change<Row> {
+///     op: String,
+///     before: Option<Row>,
+///     after: Option<Row>,
+/// }
+/// ```
 ///
 /// # Several kinds of records in a topic
 ///
@@ -127,8 +148,8 @@ use crate::message::Message;
 ///
 /// A record is read with the schema that wrote it, and your type takes the place of the reader's schema. Fields that your
 /// type lacks are skipped. A field that older records lack needs an `Option` or `#[serde(default)]`. Use `#[serde(alias)]`
-/// for a renamed field, and `#[serde(other)]` for new symbols of an enum. Without it, a new symbol is read as the `default`
-/// of the enum in the schema, if there is one.
+/// for a renamed field, and `#[serde(other)]` for new symbols of an enum. Without it, a new symbol is an error, even if the
+/// enum has a `default` in the schema.
 ///
 /// In a published record, fields that your type lacks get their defaults from the schema. A field that the schema lacks is
 /// an error, because its value would be lost. A field that `skip_serializing_if` leaves out is `null`. If the field cannot be
@@ -219,7 +240,7 @@ impl ConfluentAvro {
     ///
     /// `Invalid` if the key is missing or does not fit `K`, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
-    pub async fn decode_key<K: Serialize + DeserializeOwned>(&self, message: &Message) -> Result<K> {
+    pub async fn decode_key<K: DeserializeOwned>(&self, message: &Message) -> Result<K> {
         let frame = Frame::read_key(message).map_err(frame::invalid)?;
         let types = self.cache.fetch(frame.id).await?;
         read(&frame, &types).map_err(frame::invalid)
@@ -259,7 +280,7 @@ impl ConfluentAvro {
     /// Reads a body without a registry.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn read_with<T: DeserializeOwned>(schema: &str, body: &[u8]) -> Result<T, BoxError> {
-        Ok(Decoder::new(&<Types as super::schema::Schema>::parse(schema, &[])?, body).search()?)
+        Ok(reader::read(&<Types as super::schema::Schema>::parse(schema, &[])?, body)?)
     }
 }
 
@@ -289,8 +310,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentAvro {
     }
 }
 
-fn read<T: Serialize + DeserializeOwned>(frame: &Frame<'_>, types: &Types) -> Result<T, BoxError> {
-    Decoder::new(types, frame.payload()).decode().map_err(|mismatch| unreadable(frame, &mismatch))
+fn read<T: DeserializeOwned>(frame: &Frame<'_>, types: &Types) -> Result<T, BoxError> {
+    reader::read(types, frame.payload()).map_err(|mismatch| unreadable(frame, &mismatch))
 }
 
 pub(super) fn to_json(frame: &Frame<'_>, types: &Types) -> Result<String, BoxError> {

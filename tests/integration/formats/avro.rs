@@ -408,10 +408,10 @@ async fn empty_records_cannot_multiply_without_a_limit() {
 }
 
 #[tokio::test]
-async fn converted_values_cannot_grow_without_a_limit() {
+async fn the_text_of_decimals_cannot_grow_without_a_limit() {
     let decimal = json!({ "type": "bytes", "logicalType": "decimal", "precision": 255, "scale": 255 });
-    // 2¹⁸ items. Each has 2 bytes, and 257 as text.
-    let body = [&b"\x80\x80\x20"[..], &b"\x02\x01".repeat(1 << 18), b"\0"].concat();
+    // 2¹⁹ items. Each has 2 bytes, and 257 as text.
+    let body = [&b"\x80\x80\x40"[..], &b"\x02\x01".repeat(1 << 19), b"\0"].concat();
     let decoded = read::<Value>(&json!({ "type": "array", "items": decimal }), &body).await;
     assert_invalid(decoded.map(drop), "more than 128 MiB");
 }

@@ -1,7 +1,5 @@
 //! The rest of a body that is being read, with its numbers, lengths and limits.
 
-use super::budget::ConversionBudget;
-use super::forms::{Forms, Path};
 use super::mismatch::Mismatch;
 use super::types::Types;
 use crate::codec::confluent::varint;
@@ -12,8 +10,18 @@ const MAX_EMPTY_ITEMS: usize = 65_536;
 /// The further fields without bytes that a body may have for each of its bytes.
 const EMPTY_FIELDS_PER_BYTE: usize = 8;
 
+/// The limit for the texts of the decimals in one body. A decimal of 2 bytes can have 257 as text.
+const MAX_DECIMAL_MIB: usize = 128;
+
 type Result<T> = std::result::Result<T, Mismatch>;
-pub(super) type Variants = &'static [&'static str];
+
+/// The form of dates and times for a type that does not ask for one.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Times {
+    Numbers,
+    /// ISO 8601, or the number if it is out of range.
+    Text,
+}
 
 pub(super) struct Input<'a> {
     pub(super) types: &'a Types,
@@ -21,12 +29,11 @@ pub(super) struct Input<'a> {
     /// The numbers of items and of fields without bytes that may still follow.
     pub(super) empty_items: usize,
     pub(super) empty_fields: usize,
-    /// The Rust enums that have refused an unknown symbol.
-    pub(super) closed_enums: &'a mut Vec<Variants>,
-    pub(super) forms: &'a mut Forms,
-    pub(super) budget: &'a mut ConversionBudget,
-    /// The path of the current field.
-    pub(super) path: Path,
+    /// The bytes that the decimals so far have as text.
+    decimal_bytes: usize,
+    pub(super) times: Times,
+    /// True once a type has got a date, a time, a decimal or a UUID without asking for a form.
+    pub(super) has_used_default_form: bool,
 }
 
 pub(super) fn count_empty(left: &mut usize) -> Result<()> {
@@ -41,24 +48,28 @@ pub(super) fn count_empty(left: &mut usize) -> Result<()> {
 }
 
 impl<'a> Input<'a> {
-    pub(super) fn new(
-        types: &'a Types,
-        bytes: &'a [u8],
-        closed_enums: &'a mut Vec<Variants>,
-        forms: &'a mut Forms,
-        budget: &'a mut ConversionBudget,
-    ) -> Self {
+    pub(super) fn new(types: &'a Types, bytes: &'a [u8], times: Times) -> Self {
         let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
         Self {
             types,
             bytes,
             empty_items: MAX_EMPTY_ITEMS,
             empty_fields,
-            closed_enums,
-            forms,
-            budget,
-            path: 0,
+            decimal_bytes: 0,
+            times,
+            has_used_default_form: false,
         }
+    }
+
+    pub(super) fn count_decimal(&mut self, text: &str) -> Result<()> {
+        self.decimal_bytes += text.len();
+        if self.decimal_bytes <= MAX_DECIMAL_MIB << 20 {
+            return Ok(());
+        }
+        Err(Mismatch::new(format_args!(
+            "the record's decimals need more than {MAX_DECIMAL_MIB} MiB as text; read them unconverted, as \
+             `Vec<u8>` in a plain struct"
+        )))
     }
 
     pub(super) fn long(&mut self) -> Result<i64> {

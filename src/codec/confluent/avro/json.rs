@@ -5,9 +5,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
-use super::budget::ConversionBudget;
-use super::forms::{Defaults, Forms};
-use super::input::Input;
+use super::input::{Input, Times};
 use super::mismatch::Mismatch;
 use super::types::Types;
 
@@ -16,9 +14,7 @@ const MAX_BYTES: usize = 8 << 20;
 
 pub(super) fn transcode(types: &Types, bytes: &[u8]) -> Result<String, Mismatch> {
     let mut json = Json(String::new());
-    let mut forms = Forms::new(Defaults::TEXT);
-    Input::new(types, bytes, &mut Vec::new(), &mut forms, &mut ConversionBudget::default())
-        .read(&mut json)?;
+    Input::new(types, bytes, Times::Text).read(&mut json)?;
     Ok(json.0)
 }
 

@@ -1,9 +1,6 @@
 //! The error for a value that does not fit its Avro type, with the path to its field.
 
-use std::cell::RefCell;
 use std::fmt;
-
-use serde::de::{Expected, Unexpected};
 
 use crate::codec::redacted::without_value;
 
@@ -14,52 +11,13 @@ pub(super) struct Mismatch {
     path: Vec<String>,
     /// True if the value fits several branches of a union. An outer union must then not try another branch.
     pub(super) is_ambiguous: bool,
-    pub(super) refusal: Option<Box<Refusal>>,
-}
-
-/// The details of serde's error `invalid type`.
-#[derive(Debug, Clone)]
-pub(super) struct Refusal {
-    pub(super) value: Option<Scalar>,
-    pub(super) expected: String,
-}
-
-/// The number of refusals that one read keeps. Each item of an array can add some.
-const MAX_REFUSALS: usize = 256;
-
-thread_local! {
-    /// serde creates errors without the deserializer, so they can be seen only here.
-    static REFUSALS: RefCell<Vec<Refusal>> = const { RefCell::new(Vec::new()) };
-}
-
-impl Refusal {
-    /// Returns the result of `read` with its refusals, including those that serde hides to try another variant or `None`.
-    pub(super) fn during<T>(read: impl FnOnce() -> T) -> (T, Vec<Self>) {
-        REFUSALS.with_borrow_mut(Vec::clear);
-        let result = read();
-        (result, REFUSALS.take())
-    }
-
-    fn record(&self) {
-        REFUSALS.with_borrow_mut(|all| {
-            if all.len() < MAX_REFUSALS {
-                all.push(self.clone());
-            }
-        });
-    }
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Scalar {
-    Signed(i64),
-    Unsigned(u64),
-    Float(f64),
-    Text(String),
+    /// True if the Rust type has refused a value, so the body itself may be valid.
+    pub(super) is_refusal: bool,
 }
 
 impl Mismatch {
     pub(super) fn new(text: impl fmt::Display) -> Self {
-        Self { text: text.to_string(), path: Vec::new(), is_ambiguous: false, refusal: None }
+        Self { text: text.to_string(), path: Vec::new(), is_ambiguous: false, is_refusal: false }
     }
 
     pub(super) fn ambiguous(text: impl fmt::Display) -> Self {
@@ -69,6 +27,10 @@ impl Mismatch {
     pub(super) fn in_field(mut self, name: &str) -> Self {
         self.path.push(name.to_owned());
         self
+    }
+
+    pub(super) fn with_advice(self, advice: &str) -> Self {
+        Self { text: format!("{}; {advice}", self.text), ..self }
     }
 
     pub(super) fn depth(&self) -> usize {
@@ -89,24 +51,8 @@ impl fmt::Display for Mismatch {
 impl std::error::Error for Mismatch {}
 
 impl serde::de::Error for Mismatch {
-    fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        let value = match found {
-            Unexpected::Signed(number) => Some(Scalar::Signed(number)),
-            Unexpected::Unsigned(number) => Some(Scalar::Unsigned(number)),
-            Unexpected::Float(number) => Some(Scalar::Float(number)),
-            Unexpected::Str(text) => Some(Scalar::Text(text.into())),
-            _ => None,
-        };
-        let refusal = Box::new(Refusal { value, expected: expected.to_string() });
-        refusal.record();
-        Self {
-            refusal: Some(refusal),
-            ..Self::new(without_value(&format!("invalid type: {found}, expected {expected}")))
-        }
-    }
-
     fn custom<T: fmt::Display>(text: T) -> Self {
-        Self::new(without_value(&text.to_string()))
+        Self { is_refusal: true, ..Self::new(without_value(&text.to_string())) }
     }
 }
 

@@ -1,30 +1,48 @@
 //! Reads the binary encoding of Avro into a serde type. It allocates nothing for a length that the body only claims.
+//!
+//! A body is read once. The method that a type calls, such as `deserialize_str` or `deserialize_i64`, chooses the form of a
+//! logical value. For `deserialize_any`, each logical type has one default form.
 
-use std::any::type_name;
-use std::hash::BuildHasher;
-use std::{ptr, slice};
+use std::marker::PhantomData;
+use std::slice;
 
-use rustc_hash::FxBuildHasher;
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 use uuid::Uuid;
 
 use super::decimal::Decimal;
 use super::float;
-use super::forms::{Family, Form, Offer, Path};
-use super::input::{Input, Variants, count_empty};
+use super::input::{Input, Times, count_empty};
 use super::logical::Logical;
-use super::mismatch::{Mismatch, Scalar};
+use super::mismatch::Mismatch;
 use super::text::{Byte, Key};
-use super::types::{Field, Kind, MAX_DEPTH, Type};
+use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
 
 type Result<T> = std::result::Result<T, Mismatch>;
+type Variants = &'static [&'static str];
+
+/// serde reports an error in its buffer without the field, so this advice cannot be sure of the cause.
+const DEFAULT_FORMS: &str = "if this concerns a date, a time, a decimal or a UUID inside `flatten`, `tag` or \
+                             `untagged`, use an integer for a date or a time and text for the others, or \
+                             read the field in a plain struct";
+
+pub(super) fn read<T: DeserializeOwned>(types: &Types, bytes: &[u8]) -> Result<T> {
+    let mut input = Input::new(types, bytes, Times::Numbers);
+    input.read(PhantomData).map_err(|mismatch| {
+        if mismatch.is_refusal && input.has_used_default_form {
+            mismatch.with_advice(DEFAULT_FORMS)
+        } else {
+            mismatch
+        }
+    })
+}
 
 impl<'a> Input<'a> {
     /// Reads the whole body.
-    pub(super) fn read<'de, S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value> {
+    pub(super) fn read<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
         let value = seed.deserialize(self.value(self.types.root(), 0)?)?;
         match self.bytes.len() {
             0 => Ok(value),
@@ -85,45 +103,8 @@ impl<'a> Reader<'_, 'a> {
             _ => Decimal::from_big_decimal(self.bytes()?),
         };
         let text = decimal?.to_string();
-        self.input.budget.spend(text.len())?;
+        self.input.count_decimal(&text)?;
         Ok(text)
-    }
-
-    /// Passes a logical value to a type that asks for no form, and records that.
-    fn offer<'de, V: Visitor<'de>>(mut self, family: Family, visitor: V) -> Result<V::Value> {
-        let path = extend(self.input.path, self.of);
-        let form = self.input.forms.form(path, family);
-        let value = self.take_scalar(family, form)?;
-        // serde's buffer is private, so only its name identifies it.
-        let is_buffered = type_name::<V::Value>().contains("::Content");
-        let offer = Offer { path, family, form, value: value.clone(), is_buffered };
-        self.input.budget.spend(offer.size())?;
-        self.input.forms.offers.push(offer);
-        match self.input.forms.markers.get(&path).cloned().or(value) {
-            Some(Scalar::Signed(number)) => visitor.visit_i64(number),
-            Some(Scalar::Unsigned(number)) => visitor.visit_u64(number),
-            Some(Scalar::Float(number)) => visitor.visit_f64(number),
-            Some(Scalar::Text(text)) => visitor.visit_string(text),
-            None if self.has_bytes() => visit_byte_sequence(self.bytes()?, visitor),
-            None => self.plain(visitor),
-        }
-    }
-
-    /// Takes a logical value. Returns `None` if this form of it is bytes or a record.
-    fn take_scalar(&mut self, family: Family, form: Form) -> Result<Option<Scalar>> {
-        Ok(Some(match family {
-            Family::Time | Family::ConnectTime => {
-                let number = self.input.long()?;
-                let time = self.of.logical.filter(|_| form == Form::Text);
-                time.and_then(|time| time.format_time(number)).map_or(Scalar::Signed(number), Scalar::Text)
-            }
-            _ if form == Form::Raw => return Ok(None),
-            Family::Uuid => Scalar::Text(Uuid::from_bytes(self.input.array()?).to_string()),
-            Family::Decimal | Family::ConnectDecimal => {
-                let text = self.decimal()?;
-                form.number(&text).unwrap_or(Scalar::Text(text))
-            }
-        }))
     }
 
     /// Passes a value on as its Avro type suggests.
@@ -149,7 +130,7 @@ impl<'a> Reader<'_, 'a> {
             // Every type for bytes takes a sequence, and `serde_json::Value` takes nothing else.
             (Kind::Bytes | Kind::Fixed(_), _) => visit_byte_sequence(self.bytes()?, visitor),
             (Kind::String, _) => visitor.visit_str(self.input.text()?),
-            (Kind::Enum { symbols, .. }, _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
+            (Kind::Enum(symbols), _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
             (Kind::Array(of) | Kind::Map(of), _) => {
                 let mut items = Items { input: self.input, of: &types[*of], depth, left: Some(0) };
                 let is_map = matches!(self.of.kind, Kind::Map(_));
@@ -178,9 +159,10 @@ impl<'a> Reader<'_, 'a> {
         Ok(Some(match (&self.of.kind, self.of.logical) {
             (_, Some(logical)) if logical.is_decimal() => {
                 let text = self.decimal()?;
-                match (text.parse(), Form::Number.number(&text)) {
+                match (text.parse(), text.parse::<f64>()) {
                     (Ok(integer), _) => Number::Integer(integer),
-                    (_, Some(Scalar::Float(number))) => Number::Float(number),
+                    // Only a fraction may be rounded.
+                    (_, Ok(number)) if text.contains('.') && number.is_finite() => Number::Float(number),
                     _ => {
                         return Err(Mismatch::new(
                             "a decimal is too large for a Rust number; use a `String` for this field",
@@ -214,25 +196,19 @@ impl<'a> Reader<'_, 'a> {
             !matches!(of.kind, Kind::Null) || !self.is_optional && of.variant(variants).is_some()
         };
         let has_alternatives = branches.filter(counts).nth(1).is_some();
-        let Kind::Enum { symbols, .. } = &self.of.kind else { return has_alternatives };
+        let Kind::Enum(symbols) = &self.of.kind else { return has_alternatives };
         let is_symbol = |variant: &str| symbols.iter().any(|symbol| symbol == variant);
         !is_symbol(variant) && (has_alternatives || !variants.iter().any(|variant| is_symbol(variant)))
     }
 
-    fn symbol<'de, V: Visitor<'de>>(
-        self,
-        symbols: &'a [String],
-        default: Option<&str>,
-        variants: Variants,
-        visitor: V,
-    ) -> Result<V::Value> {
-        let symbol = self.input.choice(symbols, "enum")?.as_str();
-        let visit = |symbol| visitor.visit_enum(StrDeserializer::new(symbol));
-        match default.filter(|default| !variants.contains(&symbol) && variants.contains(default)) {
-            Some(default) if self.input.closed_enums.contains(&variants) => visit(default),
-            Some(_) => visit(symbol).inspect_err(|_| self.input.closed_enums.push(variants)),
-            None => visit(symbol),
-        }
+    fn symbol<'de, V: Visitor<'de>>(self, symbols: &'a [String], visitor: V) -> Result<V::Value> {
+        // The schema's default is not used. serde does not show whether an enum has a variant for other symbols, which
+        // the default would bypass.
+        visitor.visit_enum(StrDeserializer::new(self.input.choice(symbols, "enum")?)).map_err(
+            |cause: Mismatch| {
+                cause.with_advice("add a unit variant for the symbol, or mark one with `#[serde(other)]`")
+            },
+        )
     }
 
     /// Refuses a struct that is named after another record of the union, because their fields can be the same.
@@ -253,11 +229,6 @@ impl<'a> Reader<'_, 'a> {
 enum Number {
     Integer(i128),
     Float(f64),
-}
-
-/// Adds a field or a type to a path. Each has its own address in the schema.
-fn extend<T>(path: Path, step: &T) -> Path {
-    FxBuildHasher.hash_one((path, ptr::from_ref(step)))
 }
 
 fn inexact(float: &str) -> Mismatch {
@@ -281,10 +252,21 @@ macro_rules! forward {
 impl<'de> Deserializer<'de> for Reader<'_, '_> {
     type Error = Mismatch;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match Family::of(self.of) {
-            Some(family) => self.offer(family, visitor),
-            None => self.plain(visitor),
+    /// Serves types such as `serde_json::Value` and `rust_decimal::Decimal`, and the buffer into which serde reads the
+    /// content of `flatten`, `tag` and `untagged` before it knows the types. Nothing tells these apart.
+    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let Some(logical) = self.of.logical else { return self.plain(visitor) };
+        self.input.has_used_default_form = true;
+        match self.of.kind {
+            Kind::Int | Kind::Long if self.input.times == Times::Text => {
+                let number = self.input.long()?;
+                match logical.format_time(number) {
+                    Some(text) => visitor.visit_string(text),
+                    None => visitor.visit_i64(number),
+                }
+            }
+            _ if logical.is_decimal() => visitor.visit_string(self.decimal()?),
+            _ => self.plain(visitor),
         }
     }
 
@@ -413,9 +395,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
     ) -> Result<V::Value> {
         let (of, variant) = (self.of, self.of.variant(variants));
         match &of.kind {
-            Kind::Enum { symbols, default } if !self.is_branch(variants) => {
-                self.symbol(symbols, default.as_deref(), variants, visitor)
-            }
+            Kind::Enum(symbols) if !self.is_branch(variants) => self.symbol(symbols, visitor),
             Kind::String if !self.is_branch(variants) => {
                 visitor.visit_enum(StrDeserializer::new(self.input.text()?))
             }
@@ -511,11 +491,8 @@ impl<'de> MapAccess<'de> for Fields<'_, '_> {
             )
         })?;
         let (types, before) = (self.input.types, self.input.bytes.len());
-        let outer = self.input.path;
-        self.input.path = extend(outer, field);
         let value =
             self.input.value(&types[field.of], self.depth).and_then(|reader| seed.deserialize(reader));
-        self.input.path = outer;
         let value = value.map_err(|mismatch| mismatch.in_field(&field.name))?;
         if self.input.bytes.len() == before {
             count_empty(&mut self.input.empty_fields)?;
@@ -544,7 +521,7 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
 
     fn unit_variant(self) -> Result<()> {
         // The variant `String` of an enum of symbols must not take every text.
-        if matches!(self.reader.of.kind, Kind::String | Kind::Enum { .. }) {
+        if matches!(self.reader.of.kind, Kind::String | Kind::Enum(_)) {
             return Err(Mismatch::new(format_args!(
                 "the Rust enum variant `{}` matches a union branch, but has no field to hold the value; add \
                  a field to the variant",

@@ -28,8 +28,6 @@ pub(in crate::codec::confluent) struct Type {
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) logical: Option<Logical>,
-    /// True if only an attribute of Kafka Connect names the logical type.
-    pub(super) is_from_connect: bool,
 }
 
 pub(super) enum Kind {
@@ -42,10 +40,7 @@ pub(super) enum Kind {
     Bytes,
     String,
     Fixed(usize),
-    Enum {
-        symbols: Vec<String>,
-        default: Option<String>,
-    },
+    Enum(Vec<String>),
     Array(usize),
     Map(usize),
     /// No branch is a union itself.
@@ -95,7 +90,7 @@ impl Type {
     pub(super) fn describe(&self) -> String {
         match (&self.kind, self.logical) {
             (_, Some(logical)) => format!("`{logical}`"),
-            (Kind::Enum { symbols, .. }, _) => format!("`{}` ({})", self.name, symbols.join(", ")),
+            (Kind::Enum(symbols), _) => format!("`{}` ({})", self.name, symbols.join(", ")),
             (Kind::Fixed(size), _) => format!("`{}` ({size} bytes)", self.name),
             _ => format!("`{}`", self.name),
         }
@@ -197,10 +192,9 @@ impl Parser {
         let lacks =
             |attribute: &str| format!("the attribute `{attribute}` of `{name}` is missing or invalid");
         let kind = match keyword {
-            "enum" => Kind::Enum {
-                symbols: serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?,
-                default: json["default"].as_str().map(str::to_owned),
-            },
+            "enum" => {
+                Kind::Enum(serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?)
+            }
             "fixed" => Kind::Fixed(serde_json::from_value(json["size"].clone()).map_err(|_| lacks("size"))?),
             _ => Kind::Record(Vec::new()),
         };
@@ -220,7 +214,6 @@ impl Parser {
             let fields = fields.collect::<Result<Vec<_>, String>>()?;
             if self.is_variable_scale_decimal(json["connect.name"].as_str().unwrap_or(&name), &fields) {
                 self.table[position].logical = Some(Logical::VariableScaleDecimal);
-                self.table[position].is_from_connect = true;
             }
             self.table[position].kind = Kind::Record(fields);
         }
@@ -235,10 +228,9 @@ impl Parser {
     }
 
     fn add(&mut self, name: &str, kind: Kind, json: &Value) -> usize {
-        let standard = logical(&kind, json);
-        let connect = connect_type(&kind, json).filter(|_| standard.is_none());
-        let logical = standard.or(connect).or_else(|| opaque(&kind, json));
-        self.table.push(Type { name: name.to_owned(), kind, logical, is_from_connect: connect.is_some() });
+        let logical =
+            logical(&kind, json).or_else(|| connect_type(&kind, json)).or_else(|| opaque(&kind, json));
+        self.table.push(Type { name: name.to_owned(), kind, logical });
         self.table.len() - 1
     }
 }

@@ -61,7 +61,7 @@ fn by_name(of: &Type, value: &Value) -> Option<Rank> {
         })
     };
     match (&of.kind, value.content()) {
-        (Kind::Enum { symbols, .. }, Value::UnitVariant { of: enum_name, name })
+        (Kind::Enum(symbols), Value::UnitVariant { of: enum_name, name })
             if symbols.iter().any(|symbol| symbol == name) =>
         {
             Some(of.likeness(enum_name).map_or(Rank::Symbol, Rank::TypeName))
@@ -70,7 +70,7 @@ fn by_name(of: &Type, value: &Value) -> Option<Rank> {
             of.likeness(name).map(Rank::VariantName)
         }
         (Kind::Record(_), Value::Map(..) | Value::Empty)
-        | (Kind::Enum { .. }, Value::Text(_))
+        | (Kind::Enum(_), Value::Text(_))
         | (Kind::Fixed(_), Value::Seq(_) | Value::Bytes(_) | Value::Uuid(_)) => struct_name(),
         _ => None,
     }
@@ -92,7 +92,7 @@ fn by_kind(of: &Type, value: &Value) -> Rank {
         }
         (Kind::Int | Kind::Long, _, Value::Byte(_) | Value::Integer(_))
         | (Kind::Float | Kind::Double, _, Value::F32(_) | Value::F64(_))
-        | (Kind::Enum { .. }, _, Value::Text(_))
+        | (Kind::Enum(_), _, Value::Text(_))
         | (_, Some(_), Value::Text(_))
         | (Kind::String, _, Value::Uuid(_))
         | (Kind::Bytes, None, Value::Seq(_)) => Rank::SimilarKind,

@@ -64,29 +64,6 @@ impl Value {
         }
     }
 
-    /// Returns the number of values in the tree that are neither null nor a collection.
-    pub(super) fn count_scalars(&self) -> usize {
-        match self {
-            Self::Null | Self::Empty | Self::Skipped | Self::UnitVariant { .. } => 0,
-            Self::Seq(bytes) if matches!(bytes.first(), Some(Self::Byte(_))) => 1,
-            Self::Seq(items) => items.iter().map(Self::count_scalars).sum(),
-            Self::Map(entries, _) => entries.values().map(Self::count_scalars).sum(),
-            Self::Some(inner) | Self::Named(_, inner) | Self::Variant(_, inner) => inner.count_scalars(),
-            _ => 1,
-        }
-    }
-
-    /// Adds each byte string in the value to `found`.
-    pub(super) fn collect_bytes(self, found: &mut Vec<Vec<u8>>) {
-        match self {
-            Self::Bytes(bytes) => found.push(bytes),
-            Self::Seq(items) => items.into_iter().for_each(|item| item.collect_bytes(found)),
-            Self::Map(entries, _) => entries.into_values().for_each(|value| value.collect_bytes(found)),
-            Self::Some(inner) | Self::Named(_, inner) | Self::Variant(_, inner) => inner.collect_bytes(found),
-            _ => {}
-        }
-    }
-
     /// Names the kind of the value. Its content stays out of errors, because it may be private.
     pub(super) fn describe(&self) -> String {
         let kind = match self {

@@ -87,7 +87,7 @@ impl Writer<'_> {
                     text(value).filter(|text| of.logical.is_none() || Uuid::try_parse(text).is_ok())?;
                 write_sized(text.as_bytes(), out);
             }
-            (Kind::Enum { symbols, .. }, Value::Text(_) | Value::UnitVariant { .. }) => {
+            (Kind::Enum(symbols), Value::Text(_) | Value::UnitVariant { .. }) => {
                 let text = text(value)?;
                 varint::write_size(symbols.iter().position(|symbol| *symbol == text)?, out);
             }

@@ -6,7 +6,7 @@ use chrono::{DateTime, NaiveDateTime, Utc};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Flat, One, assert_round_trip, logical, payloads, read, record_of, write};
+use super::{Flat, assert_round_trip, logical, payloads, read, record_of, write};
 use crate::assert_invalid;
 
 fn with_default(of: Value, default: Value) -> Value {
@@ -60,22 +60,6 @@ async fn a_uuid_has_16_bytes_and_its_text_has_36() {
 }
 
 #[tokio::test]
-async fn times_are_read_inside_flatten_and_untagged_enums() {
-    payloads! {
-        #[serde(untagged)]
-        enum Untagged { Only(One<DateTime<Utc>>) }
-        struct Mixed { v: DateTime<Utc>, w: i64 }
-    }
-    let (millis, at) = (logical("long", "timestamp-millis"), DateTime::from_timestamp_millis(1).unwrap());
-    let schema = record_of("R", &[("v", millis.clone())]);
-    assert_round_trip(&schema, Flat { inner: One { v: at } }, &[2]).await;
-    assert_round_trip(&schema, Flat { inner: One { v: 1 } }, &[2]).await;
-    assert_round_trip(&schema, Untagged::Only(One { v: at }), &[2]).await;
-    let schema = record_of("R", &[("v", millis.clone()), ("w", millis)]);
-    assert_round_trip(&schema, Flat { inner: Mixed { v: at, w: 1 } }, &[2, 2]).await;
-}
-
-#[tokio::test]
 async fn a_time_of_another_kind_is_named_without_its_value() {
     let date = read::<DateTime<Utc>>(&logical("int", "date"), &[0]).await;
     assert_invalid(date, "the `date` does not fit");
@@ -121,14 +105,14 @@ async fn a_default_can_be_nan_or_infinite() {
 }
 
 #[tokio::test]
-async fn an_unknown_symbol_is_the_default_unless_a_variant_takes_others() {
+async fn an_unknown_symbol_needs_a_variant_for_others_even_if_the_schema_has_a_default() {
     payloads! {
         enum Closed { A, B }
         enum Open { A, #[serde(other)] Other }
     }
     let symbols = json!({ "type": "enum", "name": "E", "symbols": ["A", "B", "C"], "default": "A" });
-    let schema = json!({ "type": "array", "items": symbols });
-    assert_eq!(read::<Vec<Closed>>(&schema, &[4, 2, 4, 0]).await.unwrap(), [Closed::B, Closed::A]);
+    assert_eq!(read::<Closed>(&symbols, &[2]).await.unwrap(), Closed::B);
+    assert_invalid(read::<Closed>(&symbols, &[4]).await, "mark one with `#[serde(other)]`");
     assert_eq!(read::<Open>(&symbols, &[4]).await.unwrap(), Open::Other);
     assert_invalid(write(&symbols, Open::Other).await, "does not fit");
 }

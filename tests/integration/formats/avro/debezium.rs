@@ -3,7 +3,7 @@
 use chrono::{DateTime, NaiveDateTime, Utc};
 use serde_json::{Value, json};
 
-use super::{Flat, One, Two, assert_round_trip, payloads, read, record_of, write};
+use super::{Two, assert_round_trip, payloads, read, record_of, write};
 use crate::assert_invalid;
 
 fn connect(of: &str, name: &str) -> Value {
@@ -44,10 +44,13 @@ async fn a_numeric_is_text_or_a_number() {
     let nullable = json!(["null", numeric()]);
     assert_round_trip(&nullable, Some("0.50".to_owned()), &[2, 4, 2, 50]).await;
     assert_round_trip(&nullable, Some(0.49), &[2, 4, 2, 49]).await;
+    // `rust_decimal::Decimal` asks for no form, like a `Value`.
+    assert_round_trip(&nullable, json!("0.50"), &[2, 4, 2, 50]).await;
     for (scale, text) in [("2", "0.49"), ("-2", "4900")] {
         let mut schema = connect("bytes", "org.apache.kafka.connect.data.Decimal");
         schema["connect.parameters"] = json!({ "scale": scale });
         assert_round_trip(&schema, text.to_owned(), &[49]).await;
+        assert_round_trip(&schema, json!(text), &[49]).await;
     }
 }
 
@@ -55,25 +58,25 @@ async fn a_numeric_is_text_or_a_number() {
 async fn a_numeric_is_still_a_record_for_a_type_that_takes_one() {
     payloads! { struct Parts { scale: i32, value: Vec<u8> } }
     assert_round_trip(&numeric(), Parts { scale: 2, value: vec![49] }, &[4, 2, 49]).await;
-    assert_round_trip(&numeric(), json!({ "scale": 2, "value": [49] }), &[4, 2, 49]).await;
-    let flat = Flat { inner: One { v: Parts { scale: 2, value: vec![49] } } };
-    assert_round_trip(&record_of("R", &[("v", numeric())]), flat, &[4, 2, 49]).await;
+    assert_eq!(write(&numeric(), json!({ "scale": 2, "value": [49] })).await.unwrap(), [4, 2, 49]);
 }
 
 #[tokio::test]
-async fn a_change_event_is_read_by_its_operation() {
+async fn a_change_event_is_a_struct_or_a_tagged_enum() {
     payloads! {
+        struct Change<Row> { op: String, before: Option<Row>, after: Option<Row> }
         #[serde(tag = "op", rename_all = "lowercase")]
-        enum Change { U { before: Two<i64, String>, after: Two<NaiveDateTime, f64> } }
+        enum Tagged { C { after: Two<i64, String> } }
     }
     let row =
         record_of("Value", &[("v", connect("long", "io.debezium.time.MicroTimestamp")), ("w", numeric())]);
     let fields =
         [("before", json!(["null", row])), ("after", json!(["null", "Value"])), ("op", json!("string"))];
     let at = DateTime::from_timestamp_micros(1).unwrap().naive_utc();
-    let change = Change::U { before: Two { v: 1, w: "0.49".into() }, after: Two { v: at, w: 0.49 } };
-    assert_round_trip(&record_of("Envelope", &fields), change, &[2, 2, 4, 2, 49, 2, 2, 4, 2, 49, 2, b'u'])
-        .await;
+    let (schema, body) = (record_of("Envelope", &fields), [0, 2, 2, 4, 2, 49, 2, b'c']);
+    let change = Change { op: "c".into(), before: None, after: Some(Two { v: at, w: 0.49 }) };
+    assert_round_trip(&schema, change, &body).await;
+    assert_round_trip(&schema, Tagged::C { after: Two { v: 1, w: "0.49".into() } }, &body).await;
 }
 
 #[tokio::test]
