@@ -319,7 +319,7 @@ impl<H, T: 'static, O> QueueConsumer<H, T, O> {
     /// [`header_key`] takes the key from a header.
     ///
     /// A message that waits for its key occupies no worker, and keys take turns. The limit
-    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#per-tenant-limits) the waiting messages.
+    /// [holds per process](crate::guide::limits#per-tenant-limits).
     /// A retry waits in the broker, and frees its key. To keep the order, use [`ordered_by`](Self::ordered_by) instead.
     #[doc(alias("max_concurrent_per_key"))]
     pub fn max_per_key<K: Into<String>>(
@@ -389,7 +389,7 @@ impl<H, T: 'static, O> QueueConsumer<H, T, O> {
     /// [`max_prefetch`](Self::max_prefetch). A failed message [retries in place](crate::guide::ordering#within-one-process): it waits
     /// in the process, and later messages of its key wait until it is acked or dead-lettered. A restart begins its attempts again.
     ///
-    /// Several consumers of a queue do not wait for each other, and warn when they notice each other. A
+    /// Several consumers of a queue do not wait for each other. A
     /// [keyed queue](crate::guide::ordering#keyed-queues) keeps the order across processes. On a keyed queue of RabbitMQ or Kafka,
     /// this key replaces that of the message.
     pub fn ordered_by<K: Into<String>>(

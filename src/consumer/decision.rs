@@ -75,17 +75,13 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
 
 /// Passes a new message to the keeper and the scheduler.
 pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
-    let (rules, notes) = (control.rules, state.notes.get(&in_flight.message));
-    in_flight.notes = notes;
+    in_flight.notes = state.notes.get(&in_flight.message);
     resume_retry(control, &mut in_flight);
     if let Some(receipt) = in_flight.receipt.take() {
         in_flight.id = state.keeper.add_new(receipt, now);
     }
     in_flight.place.suspicion =
         suspicion(control, &in_flight).filter(|found| state.scheduler.would_isolate(*found));
-    // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
-    in_flight.place.may_be_offered =
-        rules.has_exact_attempts || !notes.was_offered && in_flight.message.attempt() == 1;
     in_flight.place.small_batch = small_batch(control, &in_flight);
     state.scheduler.arrive(in_flight);
 }

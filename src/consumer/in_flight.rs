@@ -67,7 +67,6 @@ pub(super) struct Place {
     pub(super) suspicion: Option<Suspicion>,
     /// True if the message stays when others return to the queue: for a retry in place, or for its turn to run alone.
     pub(super) is_pinned: bool,
-    pub(super) may_be_offered: bool,
     /// The end of the delay of a retry in place that began in an earlier delivery.
     pub(super) resumes_at: Option<Instant>,
 }
@@ -91,8 +90,6 @@ pub(super) struct Notes {
     /// True if the message was retried after a call that had no other message, on a broker that counts each delivery as an
     /// attempt. Only this tells its retries from crashes.
     pub(super) has_failed_alone: bool,
-    /// True if the message was returned to the queue so that other consumers can take it.
-    pub(super) was_offered: bool,
     pub(super) retry: Option<RetryInPlace>,
 }
 
@@ -126,7 +123,6 @@ impl InFlight {
             small_batch: None,
             suspicion: None,
             is_pinned: false,
-            may_be_offered: true,
             resumes_at: None,
         };
         Box::new(Self {

@@ -16,7 +16,7 @@ use super::scheduler::Order;
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
-use crate::source::{MessageSource, innermost, key_facts};
+use crate::source::key_facts;
 use crate::warnings::limited_error;
 
 /// The number of first messages without a key after which the function is probably wrong.
@@ -155,22 +155,6 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
             "the consumer uses `ordered_by_key`, but the keyed queue allows several messages per key at the \
              same time, so they can be handled out of order; run `windlass convert` with `--max-per-key 1` \
              (see `docs/ordering.md`)"
-        );
-    }
-}
-
-/// Warns once if another process undoes the order that this consumer keeps.
-pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
-    let Some(engine) = innermost(source).internals() else { return };
-    if engine.keys.has_rivals.load(Ordering::Relaxed)
-        && !engine.state.key_facts().keeps_order()
-        && engine.keys.watches_rivals.swap(false, Ordering::Relaxed)
-    {
-        tracing::warn!(
-            queue = source.queue_name(),
-            "another process has also received messages from this queue, so messages with the same key can \
-             be handled out of order; for ordering across processes, use a keyed queue that allows 1 message \
-             per key at a time (see `docs/ordering.md`)"
         );
     }
 }

@@ -12,7 +12,6 @@ mod gate;
 mod isolation;
 mod rate;
 mod rules;
-mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +26,6 @@ use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
 use self::rate::Rate;
-use self::sharing::{LONG_WAIT, Offer, Sharing};
 use super::failing_key::FailingKey;
 use super::in_flight::InFlight;
 use super::progress::StallReason;
@@ -59,7 +57,6 @@ pub(super) enum Step {
 /// The waiting messages that return to the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
-    Offered(Offer),
     Unpinned,
     All,
 }
@@ -69,14 +66,7 @@ enum Scope {
 enum Release {
     Idle,
     Wanted(Scope),
-    Running { scope: Scope, messages: usize, next: Option<Scope> },
-}
-
-/// The messages that a release returns to the queue, oldest first.
-pub(super) struct Released {
-    pub(super) messages: Vec<Box<InFlight>>,
-    /// True if they return only so that other consumers can take them.
-    pub(super) is_offer: bool,
+    Running { messages: usize, next: Option<Scope> },
 }
 
 #[derive(Clone, Copy)]
@@ -103,7 +93,6 @@ pub(super) struct Scheduler {
     release: Release,
     isolator: Isolator,
     review: Option<Review>,
-    sharing: Sharing,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -236,9 +225,7 @@ impl Scheduler {
             _ if self.isolator.is_isolating() => return 0,
             // Later messages may get their keys, if they are received when this one has its payload.
             _ if self.backlog.has_any_key() => return 0,
-            _ if !self.sharing.may_receive() || self.settling >= MAX_SETTLING + self.rules.batch_size => {
-                return 0;
-            }
+            _ if self.settling >= MAX_SETTLING + self.rules.batch_size => return 0,
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
         };
@@ -410,7 +397,6 @@ impl Scheduler {
         next = earliest(next, self.gate.deadline(now));
         next = earliest(next, self.backlog.next_due());
         next = earliest(next, self.isolator.deadline());
-        next = earliest(next, self.sharing.deadline());
         if self.rules.batch_size > 1 {
             next = earliest(next, self.batch_due(now));
         }
@@ -443,7 +429,6 @@ impl Scheduler {
             release: Release::Idle,
             isolator: Isolator::default(),
             review: None,
-            sharing: Sharing::default(),
             is_pausing: false,
             receiving: 0,
             running: 0,
@@ -523,9 +508,6 @@ impl Scheduler {
         if self.is_overdue(in_flight.place.age) {
             self.release_unpinned();
         }
-        if in_flight.notes.was_offered {
-            self.sharing.note_return(in_flight.place.arrived_at);
-        }
         if let Some(suspicion) = in_flight.place.suspicion
             && self.isolator.begin_drain(suspicion, in_flight.place.arrived_at)
         {
@@ -586,7 +568,6 @@ impl Scheduler {
         self.backlog.wake_due(now);
         self.isolate(now);
         self.review(now);
-        self.share(now);
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
@@ -634,36 +615,20 @@ impl Scheduler {
         }
     }
 
-    /// Returns the messages to requeue, if a release can begin. Then the caller releases the source.
-    pub(super) fn begin_release(&mut self) -> Option<Released> {
+    /// Returns the messages to requeue, oldest first, if a release can begin. Then the caller releases the source.
+    pub(super) fn begin_release(&mut self) -> Option<Vec<Box<InFlight>>> {
         let (Release::Wanted(scope), true) = (self.release, self.may_release()) else { return None };
         let messages = match scope {
-            Scope::Offered(Offer::Sample) => self.backlog.take_surplus(1),
-            Scope::Offered(Offer::Half) => self.backlog.take_surplus(usize::MAX),
             Scope::Unpinned => self.backlog.drain(|place| place.is_pinned),
             Scope::All => self.backlog.drain(|_| false),
         };
-        self.release = Release::Running { scope, messages: messages.len(), next: None };
-        Some(Released { messages, is_offer: matches!(scope, Scope::Offered(_)) })
+        self.release = Release::Running { messages: messages.len(), next: None };
+        Some(messages)
     }
 
-    pub(super) fn end_release(&mut self, now: Instant) {
-        let Release::Running { scope, messages, next } = self.release else { return };
-        self.release = next.map_or(Release::Idle, Release::Wanted);
-        if let (Scope::Offered(offer), 1..) = (scope, messages) {
-            self.sharing.begin_head_start(offer, now);
-        }
-    }
-
-    /// Offers messages that wait for long to other consumers. A full backlog has left others in the queue for them.
-    fn share(&mut self, now: Instant) {
-        if let Some(offer) = self.sharing.advance(self.rules.shares_backlog && self.backlog.len() > 1, now)
-            && self.release == Release::Idle
-            && self.gate.status(now) == Status::Running
-            && self.room() > 0
-            && self.backlog.longest_wait(now) >= LONG_WAIT
-        {
-            self.want_release(Scope::Offered(offer));
+    pub(super) fn end_release(&mut self) {
+        if let Release::Running { next, .. } = self.release {
+            self.release = next.map_or(Release::Idle, Release::Wanted);
         }
     }
 

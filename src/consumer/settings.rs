@@ -115,7 +115,6 @@ impl Settings {
         }
         let mut rules = self.rules();
         if let Some(Internals { keys, .. }) = innermost(&*self.source).internals() {
-            keys.watches_rivals.store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
             keys.is_ordered_by_key.store(rules.is_ordered_by_key, Ordering::Relaxed);
         }
         if !self.source.set_prefetch(prefetch(rules)) {
@@ -212,8 +211,6 @@ impl Settings {
     fn rules(&self) -> Rules {
         let (capabilities, per_key) =
             (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
-        // If each delivery is an attempt, a shared message has one retry less, and must not lose its only one.
-        let would_lose_retry = !capabilities.exact_attempts && self.retry_policy.retries() == Some(1);
         let rules = Rules {
             concurrency: self.max_concurrent,
             batch_size: self.batch_size,
@@ -231,8 +228,6 @@ impl Settings {
             is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
             per_key,
             is_partitioned: capabilities.partitioned,
-            // With one turn for each key, another consumer would break the order. A partition has only one consumer.
-            shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
             has_engine: innermost(&*self.source).internals().is_some(),
             idle_timeout: self.idle_timeout,

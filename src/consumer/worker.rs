@@ -58,7 +58,7 @@ use super::callee::each;
 use super::control::{Control, State};
 use super::decision;
 use super::in_flight::{InFlight, Place};
-use super::keys::{KeyOf, follow_queue, warn_about_rivals};
+use super::keys::{KeyOf, follow_queue};
 use super::progress::StallReason;
 use super::scheduler::{Order, Step};
 use super::settler::Settler;
@@ -237,9 +237,6 @@ impl Worker<'_> {
         }
         if let Some(key_of) = &self.shared.key_of {
             self.find_keys(key_of).await;
-            if self.batch.iter().any(|in_flight| in_flight.place.key.is_some()) {
-                warn_about_rivals(&*self.control.source);
-            }
         }
         Ok(())
     }

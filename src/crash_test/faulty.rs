@@ -112,10 +112,6 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
         self.driver.dead_letter_destination(message)
     }
 
-    fn has_rivals(&self, held: usize) -> impl Future<Output = Result<bool>> + Send {
-        self.driver.has_rivals(held)
-    }
-
     fn is_lost(&self, token: &D::Token) -> bool {
         self.driver.is_lost(token)
     }

@@ -17,7 +17,6 @@ mod durable;
 mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod gaps;
 mod handshake;
 mod login;
 mod look;

@@ -209,12 +209,6 @@ pub trait Driver: Send + Sync + 'static {
         Destination::Unknown
     }
 
-    /// Returns true if the broker shows that another source takes messages of the queue. This one holds at most `held`.
-    #[doc(hidden)]
-    fn has_rivals(&self, _held: usize) -> impl Future<Output = Result<bool>> + Send {
-        async { Ok(false) }
-    }
-
     /// Notes that a consumer or a stream needs the number of crashes, even if counting them takes a copy.
     #[doc(hidden)]
     fn watch_crashes(&self) {}

@@ -53,9 +53,6 @@ impl<D: Driver> Shared<D> {
         let mut last = None;
         while let Some((plan, limits)) = self.next_plan(last) {
             last = Some(plan);
-            if matches!(plan, Plan::Fetch { .. }) && self.watches_rivals() {
-                Box::pin(self.check_rivals()).await;
-            }
             let leased_at = self.clock.now();
             let mut fetch =
                 pin!(self.call("receive", || self.follow(plan, limits, after(leased_at, CALL_LIMIT))));

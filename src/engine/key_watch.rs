@@ -1,13 +1,6 @@
-//! Remembers what the last fetch has shown about the keys, and plans the checks for rivals.
+//! Remembers what the last fetch has shown about the keys.
 
-use std::time::{Duration, Instant};
-
-use crate::backoff::Backoff;
-use crate::clock::after;
 use crate::message::Message;
-
-/// The pauses between two checks for rivals. They can grow, because the newer of two processes notices the older one.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(250)).with_max(Duration::from_secs(10));
 
 /// The number of first messages without a key after which their publisher has probably forgotten it.
 pub(super) const MOST_KEYLESS: u32 = 10;
@@ -22,8 +15,6 @@ pub(super) struct KeyWatch {
     pub(super) was_blocked: bool,
     /// The number of messages without a key. It jumps to [`MOST_KEYLESS`] at the first one with a key.
     keyless: u32,
-    checks: u32,
-    next_check: Option<Instant>,
 }
 
 impl KeyWatch {
@@ -35,15 +26,5 @@ impl KeyWatch {
         let has_key = message.has_key_or_needs_none();
         self.keyless = if has_key { MOST_KEYLESS } else { self.keyless + 1 };
         !has_key && self.keyless == MOST_KEYLESS
-    }
-
-    /// Returns true once for each check that is due.
-    pub(super) fn take_check(&mut self, now: Instant) -> bool {
-        let is_due = self.next_check.is_none_or(|next| next <= now);
-        if is_due {
-            self.checks = self.checks.saturating_add(1);
-            self.next_check = Some(after(now, PAUSES.delay(self.checks, 0)));
-        }
-        is_due
     }
 }

@@ -1,59 +1,21 @@
 //! Notices when the order of the keys is not what the program expects.
 
 use std::mem::replace;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use super::driver::Driver;
 use super::key_watch::MOST_KEYLESS;
 use super::shared::{LOG, Locked, Shared};
-use crate::clock::within;
-use crate::error::{Chain, Escaped};
 use crate::message::Message;
 use crate::source::{Nack, Receipt};
 
-/// The longest time for which a check holds up a fetch.
-const CHECK_LIMIT: Duration = Duration::from_secs(1);
-
 impl<D: Driver> Shared<D> {
-    pub(super) fn watches_rivals(&self) -> bool {
-        self.keys.watches_rivals.load(Relaxed)
-            && !self.keys.has_rivals.load(Relaxed)
-            && !self.driver.key_facts().keeps_order()
-    }
-
-    /// Asks the broker for rivals, if that is due. Must run between two fetches, when this source gains no messages.
-    pub(super) async fn check_rivals(self: &Arc<Self>) {
-        let now = self.clock.now();
-        let Some(held) = self.with(|state| state.keys.take_check(now).then(|| state.unsettled())) else {
-            return;
-        };
-        let check = self.call("check queue", || self.driver.has_rivals(held));
-        match within(&*self.clock, CHECK_LIMIT, check).await {
-            Some(Ok(true)) => self.keys.has_rivals.store(true, Relaxed),
-            Some(Ok(false)) | None => {}
-            // The fetch reports an outage, and a permission that only this check needs is optional.
-            Some(Err(error)) => tracing::debug!(
-                target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(&error)),
-                "cannot check for other consumers"
-            ),
-        }
-    }
-
     /// Follows what a fetch has shown about the keys.
     pub(super) fn follow_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
         let facts = self.driver.key_facts();
         let is_blocked = facts.has_waiting && fetched.is_empty();
         if replace(&mut state.keys.was_blocked, is_blocked) != is_blocked {
             self.keys.are_blocking.send_replace(is_blocked);
-        }
-        // Without leases, the messages of a crashed process return at once, and keep their places.
-        if self.capabilities.lease.is_some()
-            && self.watches_rivals()
-            && fetched.iter().any(|(message, _)| message.unsettled_deliveries() > 0)
-        {
-            self.keys.has_rivals.store(true, Relaxed);
         }
         let queue = self.driver.queue_name();
         let is_keyed = facts.max_per_key.is_some();

@@ -60,8 +60,4 @@ pub(crate) struct KeySignals {
     pub(crate) is_ordered_by_key: AtomicBool,
     /// True while the broker has only messages that wait for their keys.
     pub(crate) are_blocking: watch::Sender<bool>,
-    /// True while a consumer wants to know about rivals, because it keeps an order by itself.
-    pub(crate) watches_rivals: AtomicBool,
-    /// True once another source is known to hold messages of the queue, or to have lost some.
-    pub(crate) has_rivals: AtomicBool,
 }

@@ -42,7 +42,6 @@ mod producers;
 mod quick_calls;
 mod quiet_and_loud;
 mod quotas;
-mod replicas;
 mod retries_in_place;
 mod router;
 mod service;

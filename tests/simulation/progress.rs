@@ -1,6 +1,6 @@
 //! Mixes healthy messages with all kinds of bad ones on a working broker, and checks that they finish in time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,6 @@ use windlass::codec::Raw;
 use windlass::consumer::{ConsumerEvent, ConsumerHandle, RetryPolicy};
 use windlass::crash_test::__private::Random;
 use windlass::memory::{MemoryBroker, MemoryQueue};
-use windlass::source::Settlement;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,9 +17,6 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The time of the handler for a healthy message, and for a message of the busy key.
 const QUICK: Duration = Duration::from_millis(1);
 const SLOW: Duration = Duration::from_secs(5);
-
-/// The time in which a consumer does not receive after it has offered waiting messages to other consumers.
-const PER_OFFER: Duration = SECOND;
 
 /// The limit of the prefetch. Some large messages exceed it.
 const BYTES: usize = 100_000;
@@ -53,8 +49,6 @@ struct Mix {
     /// The time at which each message was published. Its id is the index.
     published: Vec<Instant>,
     finished: Arc<Mutex<Vec<(Message, Instant)>>>,
-    /// The times of the offers to other consumers.
-    offers: Arc<Mutex<BTreeSet<Instant>>>,
     /// The longest time that a healthy message may take, with the messages published so far.
     bound: Duration,
     hopeless: usize,
@@ -104,7 +98,6 @@ impl Mix {
             spacing: Duration::ZERO,
             published,
             finished,
-            offers: Arc::default(),
             bound: SECOND / 10,
             hopeless: 0,
         }
@@ -112,14 +105,9 @@ impl Mix {
 
     fn start(&mut self, verbose: bool) -> ConsumerHandle {
         let (finished, clock, start) = (Arc::clone(&self.finished), self.clock.clone(), self.clock.now());
-        let offers = Arc::clone(&self.offers);
         let record = move |event: &ConsumerEvent| {
             if verbose {
                 println!("{:?} {event} {:?}", clock.now() - start, event.message.headers());
-            }
-            if matches!(&event.settlement, Settlement::Nack(nack) if nack.cause().code() == "offered_to_others")
-            {
-                offers.lock().unwrap().insert(clock.now());
             }
             if event.is_final() {
                 finished.lock().unwrap().push((event.message.clone(), clock.now()));
@@ -170,14 +158,11 @@ impl Mix {
         let (finished, mut last_of_key) = (self.finished.lock().unwrap(), BTreeMap::new());
         assert_eq!(finished.len(), self.published.len(), "each message must finish once");
         assert_eq!(self.queue.dead_letters().len(), self.hopeless, "dead letters");
-        let offers = self.offers.lock().unwrap();
-        assert!(offers.is_empty() || self.is_ordered && self.per_key > 1, "messages were offered to others");
         for (message, at) in finished.iter() {
             let (number, kind): (usize, _) =
                 (message.id().parse().unwrap(), header(message, "kind").unwrap());
             let (took, is_healthy) = (*at - self.published[number], matches!(kind, "healthy" | "large"));
-            let pauses = offers.range(..*at).filter(|offer| **offer + PER_OFFER > self.published[number]);
-            let bound = self.bound + PER_OFFER * pauses.count() as u32;
+            let bound = self.bound;
             assert!(!is_healthy || took <= bound, "message {number} took {took:?}, over {bound:?}");
             if let Some(key) = header(message, "key")
                 .filter(|_| self.per_key == 1 && (self.in_place || self.is_ordered && is_healthy))

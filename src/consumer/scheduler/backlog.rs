@@ -261,20 +261,6 @@ impl Backlog {
             .unwrap_or_default()
     }
 
-    /// Removes the newer half of the messages of each key and of the ready ones, but at most `max` messages.
-    pub(super) fn take_surplus(&mut self, max: usize) -> Vec<Box<InFlight>> {
-        let newer_half = |waiting: &Queue| {
-            let places = waiting.iter().rev().map(|in_flight| &in_flight.place);
-            let candidates = places.filter(|place| !place.is_pinned && place.may_be_offered);
-            candidates.take(waiting.len() / 2).map(|place| place.number).collect::<Vec<_>>()
-        };
-        let queues = self.lines.values().map(|line| &line.waiting).chain([&self.ready]);
-        let mut numbers: Vec<_> = queues.flat_map(newer_half).collect();
-        numbers.sort_unstable();
-        let numbers = &numbers[numbers.len().saturating_sub(max)..];
-        self.drain(|place| numbers.binary_search(&place.number).is_err())
-    }
-
     /// Removes all messages, except each that `stays`. Returns them in the order of their arrival.
     pub(super) fn drain(&mut self, stays: impl Fn(&Place) -> bool) -> Vec<Box<InFlight>> {
         let split = |queue: &mut Queue| {

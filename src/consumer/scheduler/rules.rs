@@ -25,8 +25,6 @@ pub(crate) struct Rules {
     pub(in crate::consumer) is_ordered_by_key: bool,
     pub(crate) per_key: usize,
     pub(crate) is_partitioned: bool,
-    /// True if waiting messages are [offered](super::sharing) to other consumers.
-    pub(crate) shares_backlog: bool,
     /// False if the broker counts each delivery as an attempt.
     pub(crate) has_exact_attempts: bool,
     /// True if the source is an engine, or wraps one.

@@ -21,7 +21,6 @@ const RULES: Rules = Rules {
     longest_wait: None,
     order: Order::ByKey,
     is_partitioned: false,
-    shares_backlog: false,
     has_exact_attempts: true,
     has_engine: true,
     idle_timeout: None,
@@ -99,9 +98,9 @@ impl Run {
     }
 
     fn release(&mut self) -> String {
-        let messages = self.scheduler.begin_release().expect("a release is due").messages;
+        let messages = self.scheduler.begin_release().expect("a release is due");
         assert_eq!(self.work(), "", "a message started during the release");
-        self.scheduler.end_release(self.now);
+        self.scheduler.end_release();
         names(&messages).join(" ")
     }
 }

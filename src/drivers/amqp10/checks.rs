@@ -29,8 +29,6 @@ const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);
 pub(super) struct Checks {
     seen: Mutex<Option<Seen>>,
     has_warned_of_expiry: AtomicBool,
-    /// True if the queue delivers to other consumers, too.
-    pub(super) has_rivals: AtomicBool,
 }
 
 struct Seen {
@@ -112,9 +110,6 @@ impl Checks {
     async fn inspect(&self, node: &mut Management<'_>, view: View<'_>, is_first: bool) -> Result<()> {
         let Some(queue) = node.try_describe(view.queue).await? else { return Ok(()) };
         queue.check_type(view.options)?;
-        let own_consumers = u32::from(!is_first);
-        let has_rivals = queue.consumers > own_consumers && !queue.declaration.has_single_consumer();
-        self.has_rivals.store(has_rivals, Ordering::Relaxed);
         // Later, the link of the source shows this, and a second consumer could disturb it.
         if is_first && let Access::Forbidden(error) = node.try_reading(view.queue).await? {
             return Err(error);

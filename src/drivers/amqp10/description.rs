@@ -40,7 +40,6 @@ pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.
     pub(super) count: Depth,
-    pub(super) consumers: u32,
     pub(super) declaration: Declaration,
     is_exclusive: bool,
 }
@@ -60,7 +59,6 @@ impl Description {
         arguments.insert("x-queue-type", kind);
         let consumers = if let Value::Uint(count) = take("consumer_count") { count } else { 0 };
         Ok(Self {
-            consumers,
             name: name.to_owned(),
             count: Depth {
                 messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },

@@ -1,7 +1,6 @@
 //! Fetches and settles the messages of one queue.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
@@ -276,10 +275,6 @@ impl BuiltinDriver for Amqp10Driver {
             lost_connections: server.dialer.lost_connections(),
             ..usual
         }
-    }
-
-    async fn has_rivals(&self, _: usize) -> Result<bool> {
-        Ok(self.subscription.checks.has_rivals.load(Ordering::Relaxed))
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {

@@ -179,11 +179,6 @@ impl BuiltinDriver for BullDriver {
         settlement::settle(&self.queue, self.keep_completed, batch).await
     }
 
-    async fn has_rivals(&self, held: usize) -> Result<bool> {
-        let count = redis::cmd("LLEN").arg(self.queue.key("active")).take();
-        Ok(self.queue.run::<usize>("check queue", &count).await? > held)
-    }
-
     async fn wait(&self) {
         let outlook = take(&mut *self.outlook.lock());
         outlook.wait(&self.queue, &self.listener).await;

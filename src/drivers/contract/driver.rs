@@ -138,10 +138,6 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
         false
     }
 
-    fn has_rivals(&self, _held: usize) -> impl Future<Output = Result<bool>> + Send {
-        async { Ok(false) }
-    }
-
     fn prolongs_lease(&self, _end: Instant) -> bool {
         false
     }
@@ -252,10 +248,6 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn dead_letter_destination(&self, message: &Message) -> Destination {
         self.0.dead_letter_destination(message)
-    }
-
-    fn has_rivals(&self, held: usize) -> impl Future<Output = Result<bool>> + Send {
-        self.0.has_rivals(held)
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

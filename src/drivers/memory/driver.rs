@@ -11,7 +11,6 @@ use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::drivers::contract::facts::Keying;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -306,11 +305,6 @@ impl BuiltinDriver for MemoryDriver {
                 () = due => return,
             }
         }
-    }
-
-    async fn has_rivals(&self, _: usize) -> Result<bool> {
-        let shares_keys = self.shared.facts.keying != Keying::Partitions && !self.has_single_consumer;
-        Ok(shares_keys && self.shared.lock().queue(&self.queue)?.is_held_by_others(self.source))
     }
 
     fn has_single_consumer(&self) -> bool {

@@ -566,10 +566,6 @@ impl Queue {
         self.ready.insert(index, stored);
     }
 
-    pub(super) fn is_held_by_others(&self, source: u64) -> bool {
-        self.in_flight.values().any(|entry| entry.source != source)
-    }
-
     /// Returns the number of messages that a source may fetch now.
     pub(super) fn share(&self, place: Place) -> usize {
         match &self.single_consumer {

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::LOG;
 use super::connection::Session;
-use super::gaps::Gaps;
 use super::look::Lookout;
 use super::names::Names;
 use super::pull::LONG_WAIT;
@@ -45,7 +44,6 @@ pub(super) struct NatsDriver {
     next_nak_check: Mutex<Instant>,
     /// True if the last fetch has ended with a redelivery, so that others may wait behind it.
     is_among_requeued: AtomicBool,
-    gaps: Mutex<Gaps>,
 }
 
 impl NatsDriver {
@@ -58,7 +56,6 @@ impl NatsDriver {
             unfinished: Mutex::default(),
             next_nak_check: Mutex::new(SystemClock.now()),
             is_among_requeued: AtomicBool::new(false),
-            gaps: Mutex::default(),
         })
     }
 
@@ -82,10 +79,6 @@ impl NatsDriver {
                 drop(session.send("receive", token.frame.reply.clone(), b"", b"+WPI"));
                 *token.leased_at.lock() = SystemClock.now();
             }
-        }
-        if self.receiver.is_ordered.load(Ordering::Relaxed) {
-            let mut gaps = self.gaps.lock();
-            messages.iter().for_each(|(_, token)| gaps.note(token));
         }
         let ends_with_redelivery = messages.last().is_some_and(|(last, _)| last.attempt() > 1);
         self.is_among_requeued.store(ends_with_redelivery, Ordering::Relaxed);
@@ -159,11 +152,6 @@ impl BuiltinDriver for NatsDriver {
 
     async fn look(&self, request: Look) -> Result<Findings> {
         self.lookout.look(&self.connection.get().await?, &self.receiver, request).await
-    }
-
-    /// Needs no pause after an error, because each fetch waits for messages, and reports a fault that lasts.
-    async fn has_rivals(&self, _: usize) -> Result<bool> {
-        Ok(self.gaps.lock().has_any)
     }
 
     async fn wait(&self) {

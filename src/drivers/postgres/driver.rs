@@ -24,7 +24,7 @@ use super::once::remove_expired_keys;
 use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
 use super::schema::SchemaCheck;
-use super::statements::{ACK, COUNT_LEASES, FETCH, FETCH_AFTER, RowKey, SETTLE};
+use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
@@ -398,15 +398,6 @@ impl BuiltinDriver for PostgresDriver {
         self.surveyor
             .set_skipping(!limits.ordered || self.keys.get().keeps_order() || self.bookmark.is_some());
         Ok(())
-    }
-
-    async fn has_rivals(&self, held: usize) -> Result<bool> {
-        let rows = self
-            .member
-            .connection()?
-            .query("check queue", COUNT_LEASES, &[(&self.queue, Type::TEXT)])
-            .await?;
-        Ok(rows.first().is_some_and(|row| row.get::<_, i64>(0).unsigned_abs() > held as u64))
     }
 
     fn note_settlement(&self, token: &Token, _: u32, settlement: &Settlement) {

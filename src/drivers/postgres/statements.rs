@@ -236,9 +236,3 @@ UPDATE ONLY windlass.messages SET due_at = now() WHERE ctid = ANY(ARRAY(
     ORDER BY number FOR UPDATE SKIP LOCKED
 )) RETURNING true",
 );
-
-/// Counts the leases at the start of the queue `$1`, where consumers take their messages.
-pub(super) const COUNT_LEASES: &str = "
-SELECT count(*) FROM (
-    SELECT leased_until FROM windlass.messages WHERE queue = $1 AND due_at <= now() ORDER BY due_at, number LIMIT 10000
-) AS head WHERE leased_until > now()";

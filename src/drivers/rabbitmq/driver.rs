@@ -242,10 +242,6 @@ impl BuiltinDriver for RabbitDriver {
         self.wait_until(|open| !open.pushed.is_empty()).await;
     }
 
-    async fn has_rivals(&self, _: usize) -> Result<bool> {
-        self.has_other_consumers().await
-    }
-
     fn has_single_consumer(&self) -> bool {
         let can_requeue = self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
         !can_requeue && self.setup().profile.may_be_single()

@@ -273,13 +273,6 @@ impl BuiltinDriver for RedisDriver {
         Ok(findings)
     }
 
-    async fn has_rivals(&self, held: usize) -> Result<bool> {
-        let groups = self.queue.groups("check queue").await?;
-        let has_more = groups.iter().any(|group| group.name == self.queue.group && group.pending > held);
-        // In a keyed queue, waiting entries are pending, too.
-        Ok(has_more && self.queue.max_per_key().await?.is_none())
-    }
-
     fn note_drop(&self, token: &Self::Token, marked: &Message) {
         token.marked.get_or_init(|| Box::new(marked.with_error_header()));
     }

@@ -25,9 +25,6 @@ use crate::source::{Capabilities, Destination, Nack, Settlement};
 /// The number of messages for one job, which then holds the write lock for a few milliseconds.
 const LARGEST_JOB: usize = 1_000;
 
-const COUNT_LEASES: &str = "
-SELECT count(*) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number) WHERE ends_at > ?2 AND queue = ?1";
-
 pub(super) struct SqliteDriver {
     database: Arc<Database>,
     source: Arc<Source>,
@@ -116,16 +113,6 @@ impl BuiltinDriver for SqliteDriver {
         }
         self.progress.note_batch(batch, &results);
         Ok(results)
-    }
-
-    async fn has_rivals(&self, held: usize) -> Result<bool> {
-        let source = Arc::clone(&self.source);
-        let leases = self.database.run(Call::of_source("check queue", Access::Read), move |transaction| {
-            Ok(transaction
-                .prepare(COUNT_LEASES)?
-                .query_row((&source.queue, transaction.now), |row| row.get::<_, u32>(0))?)
-        });
-        Ok(leases.await? as usize > held)
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

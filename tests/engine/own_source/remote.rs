@@ -1,6 +1,5 @@
 //! A source whose `receive` is a request and a reply, and so is not cancel safe.
 
-use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -172,17 +171,6 @@ async fn a_consumer_that_stays_not_ready_leaves_its_jobs_to_others() {
     queue.publish("7");
     clock.advance(11 * SECOND).await;
     assert_eq!(queue.stats().ready, 1);
-}
-
-#[tokio::test]
-async fn a_consumer_keeps_receiving_while_it_offers_jobs_to_others() {
-    let (clock, queue) = backlog(20);
-    let source = Remote::new(&queue);
-    let consumer = QueueConsumer::new(source.clone(), |_: u32, _: Context| pending::<Result<()>>());
-    let consumer = consumer.max_concurrent(4).max_per_key(2, |_| Some("busy")).start().unwrap();
-    clock.advance(60 * SECOND).await;
-    assert!(queue.history().to_string().contains("offered_to_others"), "{}", queue.history());
-    assert_eq!(consumer.in_flight(), 20);
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ mod journal;
 mod keys;
 mod partitions;
 mod replica;
-mod rivals;
 mod service;
 mod site;
 mod traffic;

@@ -17,9 +17,9 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::connection::{ConnectionEvent, Settings};
-use windlass::consumer::{RetryPolicy, header_key};
+use windlass::consumer::RetryPolicy;
 use windlass::source::{DeadLetter, Nack, Settlement};
-use windlass::{Broker, Connector, ConsumerHandle, Context, HandlerError, QueueConsumer};
+use windlass::{Broker, Connector, Context, HandlerError, QueueConsumer};
 
 use crate::sites::{Site, numbered, on_each_broker};
 use crate::support::rabbit::{Node, Options, Raw};
@@ -289,45 +289,6 @@ async fn hang(node: &Node, scheme: &str, obeys: bool, logs: &Logs) {
     assert_eq!(overlaps.get(), 0, "{queue}: the message has had a second worker");
     assert!(log().contains("`consumer_timeout`"), "{}", log());
     consumer.stop().await;
-}
-
-/// Kafka is left out, because it shares partitions instead of messages.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_second_consumer_gets_a_share_of_the_messages_that_wait_for_their_keys() {
-    let sites = all_but_kafka().await;
-    for site in &sites {
-        let count = if site.url.starts_with("sqs:") { 300 } else { 1_500 };
-        let messages = numbered(count).into_iter().zip((0..3_i64).cycle());
-        site.fill("tenants", messages.map(|(message, tenant)| message.with_header("tenant", tenant))).await;
-    }
-    concurrently(&sites, async |site| {
-        let (first, _) = consume_by_tenant(&site.url).await;
-        let holds_all = async || site.broker.stats("tenants").await.unwrap().ready < 10;
-        until("the first consumer holds nearly all messages", holds_all).await;
-
-        let (second, calls) = consume_by_tenant(&site.url).await;
-        // The first consumer offers a share within 18 s.
-        until_at_most(Duration::from_secs(60), async || (calls.get() >= 20).then_some(())).await;
-        assert!(calls.get() >= 20, "{}: {} calls; {:?}", site.url, calls.get(), first.stats());
-        join(first.stop(), second.stop()).await;
-    })
-    .await;
-}
-
-/// Starts a consumer with a slow handler on its own connection. Also returns the number of its calls.
-async fn consume_by_tenant(url: &str) -> (ConsumerHandle, Counter) {
-    let calls = Counter::default();
-    let counted = calls.clone();
-    let handle = move |_: Value, _: Context| {
-        counted.add();
-        async {
-            SystemClock.sleep(Duration::from_secs(1)).await;
-            Ok::<_, HandlerError>(())
-        }
-    };
-    let source = windlass::open(url).await.unwrap().source("tenants").await.unwrap();
-    let consumer = QueueConsumer::new(source, handle).max_concurrent(16);
-    (consumer.max_per_key(2, header_key("tenant")).start().unwrap(), calls)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -163,7 +163,7 @@ async fn a_blocked_key_lets_the_others_pass_and_keeps_its_order_through_deploys(
     }
     ledger.finish(4_000).await;
     assert_eq!((broker.stats("deployed.dlq").await.unwrap().ready, ledger.repeats.load(Relaxed)), (0, 0));
-    for text in ["next active consumer", "another process", "delivery limit", "per-key ordering"] {
+    for text in ["next active consumer", "delivery limit", "per-key ordering"] {
         assert_eq!(logs.count(text), 0, "{}", logs.text());
     }
 }

@@ -141,16 +141,6 @@ impl RabbitDriver {
         }))
     }
 
-    /// Returns true if the queue delivers to more consumers than those of this source.
-    pub(super) async fn has_other_consumers(&self) -> Result<bool> {
-        if !matches!(self.access, Access::Shared) || self.setup().profile.may_be_single() {
-            return Ok(false);
-        }
-        // The broker can still count a consumer that was replaced, so only the number of all started ones is a safe bound.
-        let all = self.client.look_up("check queue", &self.queue).await?.consumer_count();
-        Ok(all > self.state().started_consumers)
-    }
-
     /// Inspects the queue if it may have been replaced. A new consumer must suit it, or could delete it.
     pub(super) async fn inspect_if_outdated(&self) -> Result<()> {
         if matches!(self.access, Access::Shared) && self.state().is_outdated {
