@@ -76,9 +76,6 @@ pub use signal::{run, shutdown_signal};
 pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
 
 pub use crate::handler::Outcome;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::Report;
 
 use self::callee::OneByOne;
 use self::decision::erase;

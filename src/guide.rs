@@ -53,14 +53,6 @@ page!(upgrading);
 page!(writing_a_driver);
 page!(writing_a_source);
 
-// Earlier releases had these pages, and links to them should still lead to their subjects.
-
-/// Broker failures are part of [Outages and stalls](crate::guide::outages#when-the-broker-fails).
-pub mod drills {}
-
-/// Keyed queues are part of [Ordering](crate::guide::ordering#keyed-queues).
-pub mod keyed_queues {}
-
 #[doc = include_str!("guide/links.md")]
 #[doc = include_str!("../CHANGELOG.md")]
 pub mod changelog {}

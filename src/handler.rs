@@ -40,10 +40,6 @@ pub use state::WithState;
 #[cfg(feature = "tower")]
 pub use tower::{service, service_with};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::Policies;
-
 pub(crate) use context::{Origin, Stoppable};
 #[cfg(feature = "confluent-avro")]
 pub(crate) use decoder::DecodeAsync;

@@ -86,7 +86,7 @@
 //! | `otel` | no | OpenTelemetry trace contexts in message headers |
 //! | `admin` | no | creating the queues and the user of a service on RabbitMQ: `admin` |
 //! | `serde` | yes | settings and options from a configuration file |
-//! | `schemars` | no | their JSON schemas; `schema` also turns on `rabbitmq` |
+//! | `schemars` | no | their JSON schemas |
 //! | `dashboard` | no | queues and dead letters in a browser, as an axum router: `dashboard` |
 //! | `cli` | no | the [CLI](guide::on_call); add `kafka` to use it with Kafka |
 //! | `conformance` | no | tests for your own source or driver: `conformance` |
@@ -141,7 +141,6 @@ mod operations;
 pub mod outbox;
 mod precompiled;
 pub mod queue;
-mod renamed;
 #[cfg(feature = "json")]
 pub mod router;
 pub mod source;
@@ -189,9 +188,6 @@ pub use operations::json_lines;
 pub use operations::{dead_letters, live, overview, transfer};
 #[doc(inline)]
 pub use queue::{Queue, Topic};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use renamed::{NackReason, QueueFamily};
 #[cfg(feature = "json")]
 #[doc(inline)]
 pub use router::Router;

@@ -4,10 +4,6 @@ use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::QueueFamily;
-
 use crate::codec::size::{MAX_BYTES, TooLarge, check_size};
 use crate::codec::{Codec, Json};
 use crate::error::{BoxError, Error, ErrorKind, Result};

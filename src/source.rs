@@ -34,10 +34,6 @@ pub use prefetch::Prefetch;
 pub use receipt::Receipt;
 pub use settlement::{Cause, Nack, Settlement};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::NackReason;
-
 pub(crate) use background::BackgroundKeeper;
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
 pub(crate) use destination::{Destination, log_dead_letter};

@@ -28,10 +28,6 @@ pub use history::{Ending, History, HistoryEntry};
 pub(crate) use interceptor::Interceptor;
 pub use store::Operation;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::FaultPoint;
-
 use self::backend::Connection;
 use self::clock::RuntimeClock;
 pub(crate) use self::driver::MemoryDriver;

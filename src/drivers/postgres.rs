@@ -38,7 +38,6 @@ mod waiters;
 mod watcher;
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -81,7 +80,7 @@ pub fn claim(context: &Context) -> Result<String> {
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    Postgres { endpoint: AssertUnwindSafe(endpoint), config: None }.connect().await
+    Postgres { endpoint, config: None }.connect().await
 }
 
 /// The options of a connection to PostgreSQL.
@@ -93,8 +92,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 /// messages, one for [`publish_once`](Broker::publish_once), one for shared limits, and one for everything else.
 #[must_use]
 pub struct Postgres {
-    /// Has no functions of the user if it comes from a public constructor.
-    endpoint: AssertUnwindSafe<Endpoint>,
+    endpoint: Endpoint,
     config: Option<Config>,
 }
 
@@ -107,7 +105,7 @@ impl Postgres {
     /// With several hosts, tries them in random order, and uses the first one that allows writes.
     pub fn new(config: Config) -> Self {
         let endpoint = Endpoint { url: options::url_of(&config), ..Endpoint::default() };
-        Self { endpoint: AssertUnwindSafe(endpoint), config: Some(config) }
+        Self { endpoint, config: Some(config) }
     }
 
     /// Reads a URL such as `postgres://user:password@host-1,host-2:5433/database?sslmode=require`.
@@ -128,7 +126,7 @@ impl Postgres {
                 )
             });
         }
-        let endpoint = AssertUnwindSafe(Endpoint::new(Settings::new(url), DIALECT)?);
+        let endpoint = Endpoint::new(Settings::new(url), DIALECT)?;
         let postgres = Self { endpoint, config: None };
         postgres.options().map(|_| postgres)
     }

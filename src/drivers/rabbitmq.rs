@@ -53,9 +53,6 @@ pub use options::RabbitMq;
 pub(crate) use options::connect;
 
 pub use crate::connection::{ConnectionEvent, Tls};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::renamed::rabbitmq::RabbitMqConfig;
 
 use self::backend::broker;
 

@@ -42,7 +42,7 @@ pub(super) type Connect = Arc<dyn Fn(ConnectRequest) -> BoxFuture<'static, Resul
 /// # Errors
 ///
 /// `Invalid` if the scheme is malformed, built in, or already registered. A built-in scheme is refused even if its feature
-/// is off. The exception is `sqlite`, which earlier versions did not have: your driver then replaces the built-in one.
+/// is off.
 pub fn register_scheme<F: Future<Output = Result<Broker>> + Send + 'static>(
     scheme: &str,
     connect: impl Fn(ConnectRequest) -> F + Send + Sync + 'static,
@@ -54,7 +54,7 @@ pub fn register_scheme<F: Future<Output = Result<Broker>> + Send + 'static>(
             "{fault}; start with a letter, use only letters, digits, `+`, `-` and `.`, and omit `://`"
         ));
     }
-    if feature(&scheme).is_some() && scheme != "sqlite" {
+    if feature(&scheme).is_some() {
         return refuse(format!(
             "the scheme `{scheme}` is built in, and cannot be replaced; choose another one"
         ));
@@ -103,7 +103,7 @@ pub(super) fn find_registered(scheme: &str) -> Result<Connect> {
     })
 }
 
-/// Returns the feature with the built-in driver for a scheme, unless a registered one replaces it.
+/// Returns the feature with the built-in driver for a scheme.
 pub(super) fn feature(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "memory" => "memory",
@@ -114,7 +114,7 @@ pub(super) fn feature(scheme: &str) -> Option<&'static str> {
         "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => "bullmq",
         "kafka" => "kafka",
         "nats" | "tls" => "nats",
-        "sqlite" if !registered().contains_key(scheme) => "sqlite",
+        "sqlite" => "sqlite",
         "sqs" => "sqs",
         _ => return None,
     })

@@ -91,7 +91,7 @@ async fn the_driver_uses_the_credentials_and_the_observer_of_the_connector() {
 
 #[tokio::test]
 async fn a_built_in_or_registered_scheme_cannot_be_replaced() {
-    for scheme in ["memory", "AMQP", "redis+sentinel", "kafka"] {
+    for scheme in ["memory", "AMQP", "redis+sentinel", "kafka", "sqlite"] {
         let name = scheme.to_lowercase();
         let text = format!("the scheme `{name}` is built in, and cannot be replaced; choose another one");
         assert_eq!(refusal(scheme), text);
@@ -191,11 +191,4 @@ async fn the_first_connect_is_repeated_and_has_a_time_limit() {
         let error = bounded("the limit", open(&url)).await.unwrap_err();
         assert_eq!(error.to_string().contains("check that the broker is running"), gets_advice, "{error:?}");
     }
-}
-
-#[tokio::test]
-async fn the_driver_that_a_program_registers_for_sqlite_wins_over_the_later_built_in_one() {
-    register_scheme("sqlite", |_| ready(Ok(MemoryBroker::new().broker()))).unwrap();
-    assert_eq!(open("sqlite://queue.db").await.unwrap().system(), "memory");
-    assert!(refusal("sqlite").contains("already registered"));
 }

@@ -50,7 +50,6 @@ const LAYERS: [&[&str]; 7] = [
         "operations",
         "outbox",
         "overview",
-        "renamed",
         "router",
     ],
 ];
@@ -93,10 +92,7 @@ fn modules_import_only_from_the_layers_above() {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
-        // A module exports its deprecated names, but must not use them.
-        let lines =
-            text.lines().enumerate().filter(|(_, line)| !line.starts_with("pub use crate::renamed::"));
-        for (number, line) in lines {
+        for (number, line) in text.lines().enumerate() {
             let wrong = imports(line).find(|import| {
                 !import.is_empty() && !import.starts_with("__") && !is_allowed(module, import)
             });

@@ -18,7 +18,6 @@ mod partitions;
 #[cfg(feature = "cli")]
 mod passwords;
 mod precompiled;
-mod renamed;
 mod service;
 #[path = "../support/mod.rs"]
 mod support;

@@ -377,15 +377,6 @@ impl Command {
 }
 
 impl Cli {
-    /// Moves the value of a deprecated option to its new name. Returns a warning if there was one.
-    pub(crate) fn replace_deprecated(&mut self) -> Option<&'static str> {
-        let Command::Dlq(Dlq::Redrive { selection, younger_than, .. }) = &mut self.command else {
-            return None;
-        };
-        selection.newer_than = Some(younger_than.take()?);
-        Some("`--younger-than` is deprecated; use `--newer-than`")
-    }
-
     pub(crate) fn source_options(&self) -> SourceOptions {
         let mut options = SourceOptions::default().with_body(self.source.body.clone().unwrap_or_default());
         options.dead_letter_queue.clone_from(&self.source.dead_letter_queue);

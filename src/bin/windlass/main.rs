@@ -45,10 +45,7 @@ async fn main() {
                 .with_target("windlass::dashboard", Level::INFO),
         )
         .init();
-    let mut cli = Cli::try_parse().unwrap_or_else(|error| with_tip(error).exit());
-    if let Some(warning) = cli.replace_deprecated() {
-        note(warning);
-    }
+    let cli = Cli::try_parse().unwrap_or_else(|error| with_tip(error).exit());
     let output = Box::pin(run(&cli)).await.unwrap_or_else(|error| {
         let exit = match error.kind() {
             ErrorKind::Invalid => Exit::Invalid,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::connection::{Compression, Credentials, Settings, Tls, environment, with_prefix};
 use crate::drivers::connecting::endpoint::{Endpoint, read_password};
 use crate::drivers::rabbitmq_rules::url::Parameters;
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Clarity, Dialect, Host};
 
 pub(crate) const DIALECT: Dialect =
@@ -174,7 +174,7 @@ impl Config {
         ours.sort_by_key(|(name, _)| name != "URI");
         let mut config = Self::default();
         for (name, value) in ours {
-            let set = match current_name(prefix, &name) {
+            let set = match &*name {
                 "URI" => Self::from_uri(&value).map(|from_uri| config = from_uri),
                 name => config.set(name, &value),
             };
@@ -278,18 +278,6 @@ impl fmt::Debug for Config {
     }
 }
 
-/// Returns the name that replaces a deprecated variable, and logs a warning. Other names stay.
-fn current_name<'a>(prefix: &str, name: &'a str) -> &'a str {
-    let current = match name {
-        "VHOST" => "VIRTUAL_HOST",
-        "CONNECTION_NAME" => "NAME",
-        "TLS_CERT_FILE" => "TLS_CERTIFICATE_FILE",
-        _ => return name,
-    };
-    tracing::warn!(target: super::LOG, "the variable {prefix}_{name} is deprecated; use {prefix}_{current}", prefix = Escaped(&prefix), name = Escaped(&name), current = Escaped(&current));
-    current
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -351,13 +339,8 @@ mod tests {
         assert!(error.contains("MQ_USR") && error.contains("unknown environment variable"), "{error}");
         assert!(read(&[("MQ_URI", "host")]).unwrap_err().to_string().contains("MQ_URI"));
         assert_eq!(read(&[("MQ_PORT", "7"), ("MQ_HOST", "a,b:8")]).unwrap().hosts, ["a:7", "b:8"]);
-        let old = read(&[("MQ_VHOST", "shop"), ("MQ_CONNECTION_NAME", "billing")]).unwrap();
-        assert_eq!((old.virtual_host.as_str(), old.name.as_str()), ("shop", "billing"));
-        let key = ("MQ_TLS_KEY_FILE", "own.key");
-        assert_eq!(
-            read(&[("MQ_TLS_CERT_FILE", "own.pem"), key]).unwrap(),
-            read(&[("MQ_TLS_CERTIFICATE_FILE", "own.pem"), key]).unwrap()
-        );
+        let named = read(&[("MQ_VIRTUAL_HOST", "shop"), ("MQ_NAME", "billing")]).unwrap();
+        assert_eq!((named.virtual_host.as_str(), named.name.as_str()), ("shop", "billing"));
         let of_kubernetes =
             ["MQ_PORT", "MQ_PORT_5672_TCP_ADDR", "MQ_SERVICE_HOST"].map(|name| (name, "10.0.0.1"));
         assert_eq!(read(&of_kubernetes).unwrap(), Config::default());

@@ -44,10 +44,6 @@ pub(crate) enum Dlq {
         /// Show what would be redriven, without changing anything
         #[arg(long)]
         dry_run: bool,
-
-        /// Deprecated: use `--newer-than`
-        #[arg(long, hide = true, value_name = "AGE", value_parser = humantime::parse_duration, conflicts_with = "newer_than")]
-        younger_than: Option<Duration>,
     },
     /// Edit one dead letter and redrive it. Opens the body in $VISUAL or $EDITOR, unless you pass `--set-body`,
     /// `--file`, `--set-header` or `--remove-header`
