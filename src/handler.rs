@@ -31,7 +31,6 @@ pub use error::{Direction, HandlerError};
 pub use event::{CallEvent, Outcome};
 pub use failure::Failure;
 pub use forward::Forward;
-pub(crate) use forward::note_inbox;
 pub use inner::InnerHandler;
 pub use policies::WithPolicies;
 #[doc(hidden)]

@@ -58,7 +58,7 @@ use uuid::Uuid;
 
 use crate::clock::LONGEST_WAIT;
 use crate::error::{Error, ErrorKind};
-use crate::handler::{Context, HandlerError, note_inbox};
+use crate::handler::{Context, HandlerError};
 use crate::message::{Identity, Message};
 
 /// The namespace of the keys.
@@ -115,11 +115,12 @@ impl Inbox {
 
     /// Returns the argument of [`POSTGRES`](Self::POSTGRES) or [`SQLITE`](Self::SQLITE) for the message of a handler.
     ///
+    /// If that handler then returns messages in a [`Forward`](crate::handler::Forward), the consumer logs a warning.
+    ///
     /// # Errors
     ///
     /// A [terminal](HandlerError::terminal) error if the message has no [usable id](self#ids), or if the retention is 0.
     pub fn key(&self, context: &Context) -> Result<String, HandlerError> {
-        // The context also reaches the call from another task.
         context.note_inbox();
         self.message_key(context.queue(), context.message())
     }
@@ -161,7 +162,6 @@ impl Inbox {
                 "the retention is 0, so the inbox would never detect a duplicate; set a longer retention",
             ));
         }
-        note_inbox();
         let mut bytes = Vec::new();
         for part in [&*self.name].iter().chain(parts) {
             // Without the lengths, the queue `a` with the id `bc` would have the key of `ab` with `c`.

@@ -16,17 +16,6 @@ use crate::queue::Queue;
 /// The namespace of derived message ids.
 const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d9);
 
-tokio::task_local! {
-    /// The context of the call whose result is forwarded.
-    static CALL: Context;
-}
-
-/// Records that the running handler uses an inbox, for a caller that has no context.
-pub(crate) fn note_inbox() {
-    // Outside of `Forward::with`, there is nothing to warn about.
-    CALL.try_with(Context::note_inbox).unwrap_or_default();
-}
-
 /// Messages that a handler returns, to be published before its own message is acked.
 ///
 /// Wrap the handler in [`Forward::with`].
@@ -190,9 +179,7 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
     type Output = ();
 
     async fn handle(&self, payload: T, context: Context) -> Result<(), HandlerError> {
-        // A closure can ask for its key before it returns a future, so the call itself is in the scope.
-        let call = async { self.handler.handle_owned(payload, context.clone()).await };
-        let forward = CALL.scope(context.clone(), call).await?;
+        let forward = self.handler.handle_owned(payload, context.clone()).await?;
         if forward.messages.is_empty() {
             return Ok(());
         }

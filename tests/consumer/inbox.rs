@@ -124,13 +124,11 @@ async fn a_handler_with_an_inbox_that_forwards_causes_one_warning() {
         match &item[..] {
             b"key" => INBOX.key(&context)?,
             b"key in another task" => tokio::spawn(async move { INBOX.key(&own) }).await.unwrap()?,
-            b"message_key" => INBOX.message_key(context.queue(), context.message())?,
-            b"custom_key" => INBOX.custom_key(context.queue(), 7)?,
             _ => String::new(),
         };
         pack((), context).await
     };
-    for key in ["key", "key in another task", "message_key", "custom_key"] {
+    for key in ["key", "key in another task"] {
         let (memory, logs) = (MemoryBroker::new(), Logs::default());
         let (_guard, orders, _parcels) =
             (log_to(logs.clone()), memory.queue("orders"), memory.queue("parcels"));
