@@ -46,7 +46,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
         self.sleep_until(after(self.now(), duration))
     }
 
-    /// Waits like [`sleep`](Self::sleep), for the time limit of other work. A crash test skips sleeps, but not such limits.
+    /// Waits like [`sleep`](Self::sleep), for the time limit of other work. The caller still waits for that work, so
+    /// the clock of a test does not take it for asleep.
     #[doc(hidden)]
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.sleep(duration)

@@ -33,6 +33,7 @@ pub(crate) mod log;
 mod losses;
 mod neighbours;
 pub(crate) mod on_result;
+#[cfg(feature = "crash-test")]
 pub(crate) mod probe;
 mod progress;
 mod release;

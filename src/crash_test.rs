@@ -3,6 +3,8 @@
 //! A message can arrive twice, and a process can die between any two effects of a handler. [`CrashTest`] runs your service on
 //! the [memory broker](crate::memory) many times, with such faults, and checks your assertion after each run.
 //!
+//! It needs the feature `crash-test`, which belongs in your `[dev-dependencies]`. Only [`point`] exists without it.
+//!
 //! ```
 //! # #[cfg(feature = "json")]
 //! # #[tokio::main(flavor = "current_thread")]
@@ -190,8 +192,8 @@ const REPLAY_VARIABLE: &str = "WINDLASS_CRASH_REPLAY";
 
 /// Marks a place at which a [`CrashTest`] can crash the service, or let another call run. `label` names it in a failure.
 ///
-/// Await it before and after each effect of a fake. Outside of a service under test, it only reads a thread-local variable and
-/// returns, so it can also stay in production code. Cancel safe.
+/// Await it before and after each effect of a fake. Outside of a service under test, it returns at once, so it can also stay in
+/// production code. Without the feature `crash-test`, it is empty. Cancel safe.
 ///
 /// ```
 /// use std::sync::Mutex;

@@ -7,7 +7,13 @@
 #![doc = include_str!("../docs/README.md")]
 // The manual also links to items of optional features.
 #![cfg_attr(
-    not(all(feature = "cli", feature = "conformance", feature = "kafka", feature = "metrics")),
+    not(all(
+        feature = "cli",
+        feature = "conformance",
+        feature = "crash-test",
+        feature = "kafka",
+        feature = "metrics"
+    )),
     allow(rustdoc::broken_intra_doc_links)
 )]
 

@@ -89,6 +89,7 @@
 //! | `schemars` | no | their JSON schemas |
 //! | `dashboard` | no | queues and dead letters in a browser, as an axum router: `dashboard` |
 //! | `cli` | no | the [CLI](guide::on_call); add `kafka` to use it with Kafka |
+//! | `crash-test` | no | tests of your service with duplicates and crashes: [`crash_test`] |
 //! | `conformance` | no | tests for your own source or driver: `conformance` |
 //!
 // A module whose feature is disabled has no page, so its link leads to the table of features.
@@ -118,6 +119,7 @@ pub mod codec;
 pub mod conformance;
 pub mod connection;
 pub mod consumer;
+#[cfg_attr(not(feature = "crash-test"), path = "crash_test/disabled.rs")]
 pub mod crash_test;
 pub mod deliveries;
 mod drivers;

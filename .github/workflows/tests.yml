@@ -53,7 +53,7 @@ jobs:
       # The client of RabbitMQ needs 1.91, so this leaves out the features that turn on `rabbitmq`.
       - run: >
           cargo check --locked --features
-          admin,amqp10,bullmq,confluent-avro,confluent-json,confluent-protobuf,conformance,dashboard,kafka,metrics,nats,otel,postgres,redis,schemars,sqlite,sqs,tower,zstd
+          admin,amqp10,bullmq,confluent-avro,confluent-json,confluent-protobuf,conformance,crash-test,dashboard,kafka,metrics,nats,otel,postgres,redis,schemars,sqlite,sqs,tower,zstd
 
   dependencies:
     runs-on: ubuntu-latest

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use parking_lot::{Mutex, MutexGuard};
 
 tokio::task_local! {
+    /// The call that this task runs. A handler can sleep on any clone of the clock, so no argument of `sleep` names the call.
     static CURRENT: Arc<Call>;
 }
 

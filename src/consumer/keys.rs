@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 
 use super::control::{Control, State, prefetch};
 use super::in_flight::Place;
+#[cfg(feature = "crash-test")]
 use super::probe::Probe;
 use super::scheduler::Order;
 use crate::error::panic_text;
@@ -83,6 +84,7 @@ pub(super) enum KeyOf {
     /// The keys of a keyed queue, except while the broker itself keeps their order. A conversion can change that at any time.
     Own,
     /// Reports each key to a crash test.
+    #[cfg(feature = "crash-test")]
     Probed(Box<KeyOf>, Arc<dyn Probe>),
 }
 
@@ -124,6 +126,7 @@ impl KeyOf {
             Self::Payload(function) => function,
             Self::Own if key_facts(&*control.source).keeps_order() => return None,
             Self::Own => return message.key_in_queue().map(Key::of_text),
+            #[cfg(feature = "crash-test")]
             Self::Probed(key_of, probe) => return probed_key(key_of, &**probe, control, message).await,
         };
         match AssertUnwindSafe(function(message.clone())).catch_unwind().await {
@@ -159,6 +162,7 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
     }
 }
 
+#[cfg(feature = "crash-test")]
 fn probed_key<'a>(
     key_of: &'a KeyOf,
     probe: &'a dyn Probe,

@@ -2,6 +2,7 @@
 //!
 //! A consumer looks for a probe only when it starts, so other consumers pay nothing for it.
 
+use std::any::Any;
 use std::cell::OnceCell;
 use std::sync::{Arc, Weak};
 
@@ -15,6 +16,8 @@ use crate::handler::Context;
 use crate::message::Message;
 
 thread_local! {
+    /// The crash test that runs on this thread. `crash_test::point` has no argument through which it could find that test, and
+    /// the service under test starts its consumers itself, on any source and clock.
     static PROBE: OnceCell<Arc<dyn Probe>> = const { OnceCell::new() };
 }
 
@@ -22,7 +25,7 @@ thread_local! {
 pub(crate) const ANY_KEY: u64 = Place::ANY_KEY;
 
 /// Observes the consumers that start on one thread.
-pub(crate) trait Probe: Send + Sync {
+pub(crate) trait Probe: Any + Send + Sync {
     /// Notes that a consumer has started.
     fn note_consumer(&self, queue: &str, is_ordered: bool, consumer: ProbedConsumer);
 
@@ -57,7 +60,7 @@ pub(crate) fn install(probe: Arc<dyn Probe>) {
 }
 
 /// Returns the probe of this thread.
-pub(super) fn current() -> Option<Arc<dyn Probe>> {
+pub(crate) fn current() -> Option<Arc<dyn Probe>> {
     PROBE.try_with(|probe| probe.get().cloned()).ok().flatten()
 }
 

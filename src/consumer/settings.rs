@@ -17,6 +17,7 @@ use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
 use super::log::warn_about_ignored_prefetch;
+#[cfg(feature = "crash-test")]
 use super::probe::{self, Probed, ProbedConsumer};
 use super::reporter::Reporter;
 use super::retry_limits::{check_retries, limits};
@@ -151,7 +152,9 @@ impl Settings {
         }
         check_retries(&*control.source, &control.retry_policy);
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
-        let (handler, key_of) = attach_probe(&control, self.handler, key_of, rules.per_key == 1);
+        let handler = self.handler;
+        #[cfg(feature = "crash-test")]
+        let (handler, key_of) = attach_probe(&control, handler, key_of, rules.per_key == 1);
         let caller = Caller {
             control: Arc::clone(&control),
             handler: clocked::attach(&control, handler),
@@ -250,6 +253,7 @@ impl Settings {
 }
 
 /// Wraps the handler and the function for keys, if a crash test runs the consumer.
+#[cfg(feature = "crash-test")]
 fn attach_probe(
     control: &Arc<Control>,
     handler: Box<dyn Callee>,

@@ -2,19 +2,15 @@
 
 mod faults;
 
-use std::cell::Cell;
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use self::faults::AtGate;
 use super::plan::Site;
 use super::world::{InstanceId, State, World};
 use crate::clock::Clock;
-
-thread_local! {
-    static IS_OPENING: Cell<bool> = const { Cell::new(false) };
-}
 
 /// The reason for a gate.
 #[derive(PartialEq)]
@@ -176,12 +172,12 @@ pub(super) fn open(world: &World, place: usize) {
     let gate = state.gates.remove(place);
     state.note_step(gate.call);
     drop(state);
-    IS_OPENING.set(true);
+    world.is_opening.store(true, Ordering::Relaxed);
     gate.waker.wake();
-    IS_OPENING.set(false);
+    world.is_opening.store(false, Ordering::Relaxed);
 }
 
-/// Returns true while a gate wakes its future. A waker cannot ask the state, because it may be called under the lock.
+/// Returns true while a gate wakes its future. Another thread has no run, so its wake-ups never count as those of a gate.
 pub(super) fn is_opening() -> bool {
-    IS_OPENING.get()
+    World::current().is_some_and(|world| world.is_opening.load(Ordering::Relaxed))
 }

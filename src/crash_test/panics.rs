@@ -3,7 +3,7 @@
 //! The hook for panics belongs to the whole process. So ours is installed only while a crash test runs, and passes the
 //! panics of all other code on to the hook before it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::pin::pin;
@@ -18,9 +18,14 @@ use crate::error::panic_text;
 type Hook = dyn Fn(&PanicHookInfo<'_>) + Send + Sync;
 
 thread_local! {
-    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
-    /// The place of the last quiet panic.
-    static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// Set while the panics of this thread are expected. A panic hook gets no argument of ours, so only its thread can tell it.
+    static QUIET: RefCell<Option<Quiet>> = const { RefCell::new(None) };
+}
+
+#[derive(Default)]
+struct Quiet {
+    /// The place of the last panic.
+    location: Option<String>,
 }
 
 static INSTALLED: Mutex<Option<Installed>> = Mutex::new(None);
@@ -42,10 +47,7 @@ impl QuietHook {
             let previous = Arc::new(panic::take_hook());
             let forward = Arc::clone(&previous);
             let hook: Box<Hook> = Box::new(move |panic| {
-                if IS_QUIET.get() {
-                    // The thread may be ending, and then has no use for the location.
-                    let _ = LOCATION.try_with(|last| last.replace(panic.location().map(ToString::to_string)));
-                } else {
+                if !hide(panic) {
                     forward(panic);
                 }
             });
@@ -82,22 +84,29 @@ fn address(hook: &Hook) -> usize {
     ptr::from_ref(hook).addr()
 }
 
+/// Notes the place of a panic. Returns false unless this thread is quiet.
+fn hide(panic: &PanicHookInfo<'_>) -> bool {
+    let noted = QUIET.try_with(|quiet| {
+        quiet.borrow_mut().as_mut().map(|quiet| quiet.location = panic.location().map(ToString::to_string))
+    });
+    matches!(noted, Ok(Some(())))
+}
+
 /// Hides all further panics of this thread.
 pub(super) fn silence_thread() {
-    IS_QUIET.set(true);
+    QUIET.set(Some(Quiet::default()));
 }
 
 /// Awaits a future. If it panics, prints nothing, and returns the text and the place of the panic.
 pub(super) async fn catch_quietly<F: Future>(future: F) -> Result<F::Output, String> {
     let mut future = pin!(future);
     poll_fn(|context| {
-        let was_quiet = IS_QUIET.replace(true);
-        LOCATION.take();
+        let outer = QUIET.replace(Some(Quiet::default()));
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context)));
-        IS_QUIET.set(was_quiet);
+        let location = QUIET.replace(outer).and_then(|quiet| quiet.location);
         match polled {
             Ok(poll) => poll.map(Ok),
-            Err(panic) => Poll::Ready(Err(match LOCATION.take() {
+            Err(panic) => Poll::Ready(Err(match location {
                 Some(location) => format!("{}\n(panicked at {location})", panic_text(panic)),
                 None => panic_text(panic),
             })),

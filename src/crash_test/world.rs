@@ -1,10 +1,12 @@
 //! The state of one run: its broker, its calls, and the faults that are still to come.
 //!
-//! A run has its own thread, on which all instances of the service run. Code finds its run through that thread.
+//! A run has its own thread, on which all instances of the service run. The run is the probe of that thread,
+//! which is how code finds it.
 
-use std::cell::OnceCell;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -22,10 +24,6 @@ use crate::clock::{Clock, ControlledClock, after};
 use crate::consumer::probe;
 use crate::memory::MemoryBroker;
 
-thread_local! {
-    static WORLD: OnceCell<Arc<World>> = const { OnceCell::new() };
-}
-
 pub(super) struct World {
     pub(super) options: Arc<Options>,
     pub(super) plan: Plan,
@@ -37,6 +35,8 @@ pub(super) struct World {
     pub(super) handed: Notify,
     /// Notified when a call reaches a gate or ends.
     pub(super) moved: Notify,
+    /// True while a gate wakes its future. It is no part of the state, because a waker may be called under that lock.
+    pub(super) is_opening: AtomicBool,
     /// Taken after the lock of an engine, and before that of the memory broker.
     state: Mutex<State>,
 }
@@ -136,19 +136,19 @@ impl World {
             steps: 0,
             last_id: 0,
         };
-        let (handed, moved) = (Notify::new(), Notify::new());
-        Self { options, plan, baseline, clock, memory, handed, moved, state: Mutex::new(state) }
+        let (handed, moved, is_opening) = (Notify::new(), Notify::new(), AtomicBool::new(false));
+        Self { options, plan, baseline, clock, memory, handed, moved, is_opening, state: Mutex::new(state) }
     }
 
     /// Makes this the run of the current thread, until the thread ends.
     pub(super) fn enter(self: &Arc<Self>) {
-        WORLD.with(|world| _ = world.get_or_init(|| Arc::clone(self)));
         probe::install(Arc::new(Calls(Arc::clone(self))));
     }
 
     /// Returns the run of the current thread.
     pub(super) fn current() -> Option<Arc<Self>> {
-        WORLD.try_with(|world| world.get().cloned()).ok().flatten()
+        let probe: Arc<dyn Any> = probe::current()?;
+        probe.downcast_ref().map(|Calls(world)| Arc::clone(world))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {

@@ -11,20 +11,22 @@ mod dead_letters;
 mod driver;
 mod exchange;
 mod history;
+#[cfg(feature = "crash-test")]
 mod interceptor;
 mod once;
 mod store;
 
 use std::fmt;
 use std::future::ready;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 pub use history::{Ending, History, HistoryEntry};
+#[cfg(feature = "crash-test")]
 pub(crate) use interceptor::Interceptor;
 pub use store::Operation;
 
@@ -81,7 +83,8 @@ struct Shared {
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
     is_watched: AtomicBool,
-    interceptor: OnceLock<Box<dyn Interceptor>>,
+    #[cfg(feature = "crash-test")]
+    interceptor: std::sync::OnceLock<Box<dyn Interceptor>>,
 }
 
 impl Shared {
@@ -107,9 +110,37 @@ impl MemoryBroker {
     }
 
     fn create(clock: Arc<dyn Clock>, facts: BrokerFacts) -> Self {
-        let (store, changed) = (Mutex::new(Store::new(&facts)), Notify::new());
-        let (is_watched, interceptor) = (AtomicBool::new(false), OnceLock::new());
-        Self(Arc::new(Shared { clock, facts, store, changed, is_watched, interceptor }))
+        Self(Arc::new(Shared {
+            clock,
+            store: Mutex::new(Store::new(&facts)),
+            facts,
+            changed: Notify::new(),
+            is_watched: AtomicBool::new(false),
+            #[cfg(feature = "crash-test")]
+            interceptor: std::sync::OnceLock::new(),
+        }))
+    }
+
+    fn open(&self, driver: MemoryDriver) -> Arc<dyn MessageSource> {
+        let (driver, clock) = (AsDriver(driver), Arc::clone(&self.0.clock));
+        #[cfg(feature = "crash-test")]
+        if let Some(interceptor) = self.0.interceptor.get() {
+            return interceptor.source(driver, clock);
+        }
+        Arc::new(Engine::new(driver, clock))
+    }
+
+    /// Runs `store`, which publishes a message.
+    #[cfg_attr(not(feature = "crash-test"), allow(unused_variables))]
+    async fn publishing<T>(&self, destination: &str, store: impl FnOnce() -> Result<T>) -> Result<T> {
+        #[cfg(feature = "crash-test")]
+        if let Some(interceptor) = self.0.interceptor.get() {
+            interceptor.before_publish(destination).await?;
+            let result = store();
+            interceptor.after_publish(destination).await?;
+            return result;
+        }
+        store()
     }
 
     /// Makes a new broker [imitate another one](crate::guide::brokers::memory#imitate-a-broker): it refuses the same requests, and counts attempts

@@ -8,7 +8,6 @@ use super::driver::MemoryDriver;
 use super::{MemoryBroker, MemoryQueue};
 use crate::clock::Clock;
 use crate::drivers::contract::driver::AsDriver;
-use crate::engine::Engine;
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::MessageSource;
@@ -37,27 +36,6 @@ impl MemoryBroker {
     pub(crate) fn contents(&self) -> Vec<(String, Vec<Message>)> {
         let names: Vec<String> = self.0.lock().names().into_iter().cloned().collect();
         names.into_iter().map(|name| (name.clone(), self.queue(&name).messages())).collect()
-    }
-
-    pub(super) fn open(&self, driver: MemoryDriver) -> Arc<dyn MessageSource> {
-        let (driver, clock) = (AsDriver(driver), Arc::clone(&self.0.clock));
-        match self.0.interceptor.get() {
-            Some(interceptor) => interceptor.source(driver, clock),
-            None => Arc::new(Engine::new(driver, clock)),
-        }
-    }
-
-    /// Runs `store`, which publishes a message.
-    pub(super) async fn publishing<T>(
-        &self,
-        destination: &str,
-        store: impl FnOnce() -> Result<T>,
-    ) -> Result<T> {
-        let Some(interceptor) = self.0.interceptor.get() else { return store() };
-        interceptor.before_publish(destination).await?;
-        let result = store();
-        interceptor.after_publish(destination).await?;
-        result
     }
 }
 

@@ -2,6 +2,8 @@
 
 mod declaring;
 mod expiration;
+#[cfg(feature = "crash-test")]
+mod extra_deliveries;
 mod live;
 mod rotation;
 mod single_consumer;
@@ -402,42 +404,6 @@ impl Queue {
             self.lease_ends.remove(&(end, delivery));
         }
         Some(entry)
-    }
-
-    /// Starts another delivery of a message in flight, which belongs to no source. `ends_first` ends the first one.
-    pub(super) fn deliver_again(&mut self, delivery: u64, ends_first: bool) -> Option<(Message, u64)> {
-        let Stored { number, position, ready_at, published_at, expires_at, ref message } =
-            self.in_flight.get(&delivery)?.stored;
-        let unsettled = message.unsettled_deliveries().saturating_add(1);
-        let message = if ends_first {
-            message.clone().with_unsettled_deliveries(unsettled)
-        } else {
-            self.header_format.convert(message)
-        };
-        if ends_first {
-            self.end_delivery(delivery);
-        }
-        Some(self.deliver_to_nobody(Stored { number, position, ready_at, published_at, expires_at, message }))
-    }
-
-    /// Starts a delivery of a ready or delayed message, which belongs to no source.
-    pub(super) fn deliver_now(&mut self, id: &str, now: Instant) -> Option<(Message, u64)> {
-        let key = self.delayed.iter().find(|(_, delayed)| delayed.message.id() == id).map(|(key, _)| *key);
-        if let Some(delayed) = key.and_then(|key| self.delayed.remove(&key)) {
-            self.make_ready(delayed, now);
-        }
-        let place = self.ready.iter().position(|stored| stored.message.id() == id)?;
-        self.ready.remove(place).map(|stored| self.deliver_to_nobody(stored))
-    }
-
-    fn deliver_to_nobody(&mut self, stored: Stored) -> (Message, u64) {
-        let message = stored.message.clone();
-        let delivery = next_number();
-        self.start_delivery(
-            delivery,
-            InFlight { stored, fetched_at: None, source: next_number(), lease: None, leased_until: None },
-        );
-        (message, delivery)
     }
 
     /// Keeps an ack or a nack until its action arrives.

@@ -102,6 +102,7 @@ struct AtExit(Vec<Weak<WorkerThread>>);
 
 impl AtExit {
     fn add(worker: &Arc<WorkerThread>) {
+        // Only the destructor of a thread-local runs at the exit of the process without `unsafe`.
         thread_local!(static AT_EXIT: RefCell<AtExit> = RefCell::default());
         if cfg!(unix) && thread::current().name() == Some("main") {
             AT_EXIT.with_borrow_mut(|Self(workers)| {
