@@ -68,7 +68,7 @@
 //! | make each effect happen once | [`inbox`], [`outbox`] |
 //! | test without a server | [`memory`], [`clock`], [`crash_test`] |
 //! | monitor consumers and queues | [`metrics`], [`overview`], [`dashboard`] |
-//! | repair, move and export messages | [`dead_letters`], [`live`], [`transfer`], [`json_lines`] |
+//! | repair and export messages | [`dead_letters`], [`live`], [`json_lines`] |
 //! | use what only one broker has | [`rabbitmq`], [`amqp10`], [`admin`], [`kafka`], [`nats`], [`postgres`], [`sqlite`], [`redis`], [`bullmq`], [`sqs`] |
 //! | add a broker | [`source`], [`engine`], [`conformance`] |
 //!
@@ -187,7 +187,10 @@ pub use open::{ConnectRequest, Connector, open, register_scheme};
 pub use operations::dashboard;
 #[cfg(feature = "json")]
 pub use operations::json_lines;
-pub use operations::{dead_letters, live, overview, transfer};
+// Only for the CLI, which is a separate crate.
+#[doc(hidden)]
+pub use operations::transfer;
+pub use operations::{dead_letters, live, overview};
 #[doc(inline)]
 pub use queue::{Queue, Topic};
 #[cfg(feature = "json")]

@@ -1,6 +1,7 @@
 //! The tools for the people on call. The program `windlass` and the dashboard only present them.
 //!
-//! The modules are public at the top of the crate.
+//! The modules are public at the top of the crate. The CLI is a separate crate, so what only it needs is `pub`, too. Those
+//! items are `#[doc(hidden)]`, and can change in any release.
 
 mod conditions;
 #[cfg(feature = "dashboard")]
@@ -11,5 +12,6 @@ pub mod json_lines;
 pub mod live;
 pub mod overview;
 mod pacer;
+#[doc(hidden)]
 pub mod transfer;
 mod wording;

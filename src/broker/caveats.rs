@@ -19,7 +19,7 @@ pub enum Copying {
     Export,
     /// Publishes the messages of an export.
     Import,
-    /// [Moves messages](crate::transfer) from one queue to another.
+    /// Moves messages from one queue to another, as `windlass move` does.
     Move,
 }
 

@@ -1,20 +1,12 @@
-//! Messages as [JSON Lines](https://jsonlines.org): [`write()`] exports a message, and [`Import`] publishes a file.
+//! Messages as [JSON Lines](https://jsonlines.org): the format of `windlass dlq export` and `windlass publish`.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> windlass::Result<()> {
-//! use windlass::Message;
-//! use windlass::json_lines::{self, Import};
+//! use windlass::{Message, json_lines};
 //!
 //! let line = json_lines::write(&Message::new("lamp").with_id("m-1").with_header("shard", 3_i32));
 //! assert_eq!(line, r#"{"windlass_message":1,"id":"m-1","headers":{"shard":{"$i32":3}},"body":"lamp"}"#);
-//!
-//! # let broker = windlass::open("memory:").await?;
-//! # broker.create_queue("orders").await?;
-//! let file = format!("{line}\n{}\n", r#"{"item": "desk"}"#);
-//! assert_eq!(Import::new(&broker, "orders").run(file.as_bytes()).await?.published, 2);
-//! # Ok(())
-//! # }
+//! assert_eq!(json_lines::read(line.as_bytes())?.id(), "m-1");
+//! # Ok::<(), windlass::Error>(())
 //! ```
 //!
 //! # Format
@@ -57,6 +49,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+// Only for the CLI.
+#[doc(hidden)]
 pub use import::{Import, Imported};
 
 #[cfg(feature = "dashboard")]

@@ -15,8 +15,8 @@
 //! # }
 //! ```
 //!
-//! An overview delivers no message, so it can be read as often as the broker can count. A [`Watch`] also measures the
-//! [`Flow`] of each queue for its [`Verdict`], and [`QueueMetrics`] turns all of this into gauges.
+//! An overview delivers no message, so it can be read as often as the broker can count. [`QueueMetrics`] turns it into
+//! gauges, and adds the throughput and the [verdict](crate::guide::on_call#verdicts) of each queue.
 
 mod counting;
 mod counts;
@@ -34,11 +34,12 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 
 pub use self::counts::Counts;
-pub use self::flow::Flow;
-pub use self::history::Trend;
 pub use self::metrics::QueueMetrics;
-pub use self::verdict::{StuckReason, Verdict};
 pub use crate::broker::count::Count;
+
+// Only for the CLI, like the other hidden items of this module.
+#[doc(hidden)]
+pub use self::{flow::Flow, history::Trend, verdict::StuckReason, verdict::Verdict};
 
 #[cfg(feature = "dashboard")]
 pub(super) use self::history::{HISTORY, History};
@@ -82,12 +83,16 @@ pub struct QueueStatus {
     /// The numbers, or the reason why they are unknown.
     pub counts: Result<Counts>,
     /// The conclusion from the numbers. Most verdicts need a [`Watch`].
+    #[doc(hidden)]
     pub verdict: Verdict,
     /// The messages in and out per second. Only a [`Watch`] knows them, and only if the broker has counters.
+    #[doc(hidden)]
     pub flow: Option<Flow>,
     /// The reason, if the verdict is [`Stuck`](Verdict::Stuck).
+    #[doc(hidden)]
     pub stuck: Option<StuckReason>,
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
+    #[doc(hidden)]
     pub trend: Option<Trend>,
     /// The limit of a [keyed queue](crate::guide::ordering#keyed-queues) on PostgreSQL, SQLite, Redis or in memory.
     pub max_per_key: Option<usize>,
@@ -103,6 +108,7 @@ pub struct QueueStatus {
 
 /// An [`Overview`] that remembers its counts, and so knows the [flow](QueueStatus::flow) and the [trend](QueueStatus::trend) of each queue.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Watch {
     overview: Overview,
     histories: Histories,
@@ -118,6 +124,7 @@ impl QueueStatus {
     }
 
     /// Returns true if the broker has counters for this queue, from which a [`Watch`] measures its [flow](Self::flow).
+    #[doc(hidden)]
     pub fn has_counters(&self) -> bool {
         self.signs.totals.is_some()
     }
@@ -168,7 +175,8 @@ impl Overview {
         self
     }
 
-    /// Sets the time without an ack after which a queue with a backlog is [stuck](StuckReason::NoProgress). Default: 3 minutes.
+    /// Sets the time without an ack after which a queue with a backlog has the
+    /// [verdict](crate::guide::on_call#verdicts) `no_progress`. Default: 3 minutes.
     ///
     /// A broker cannot tell a long job from a handler that hangs, so set it above your longest job.
     pub fn stuck_after(self, time: Duration) -> Self {
@@ -176,6 +184,7 @@ impl Overview {
     }
 
     /// Returns a watch of these queues, for repeated counts.
+    #[doc(hidden)]
     pub fn watch(self) -> Watch {
         Watch { overview: self, histories: Histories::default() }
     }
