@@ -14,54 +14,59 @@ mod shared_limit;
 mod topics;
 
 mod backend;
-mod builtin;
 mod caveats;
 mod compression;
 pub(crate) mod count;
+mod facts;
 mod listing;
 mod live;
 mod migration;
+pub(crate) mod refusals;
+mod request;
 mod scan;
 mod sources;
 mod survey;
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
-pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
-pub(crate) use builtin::{Builtin, PrivateMethods};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
 pub(crate) use count::{Accuracy, Count};
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
+pub use facts::BrokerFacts;
+pub(crate) use facts::CheckText;
 #[cfg(feature = "admin")]
 pub(crate) use hazard::{Hazard, Limit};
 pub(crate) use hazard::{Hazards, Threatened};
 pub(crate) use keyed::{KeyCounts, RetryingKey};
 pub use listing::ListedQueue;
 pub(crate) use listing::{Catalog, Report, Step, WaitQueue};
-pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, RetryPlace};
+pub(crate) use live::{Change, Emptying, Hold, Key, RetryPlace};
+pub use live::{LiveFacts, Part};
 pub use migration::Migration;
-pub(crate) use once::cannot_deduplicate;
 pub use once::{Once, Published};
+pub use request::{Binding, Publish, PublishOnce, Routed, View};
+pub(crate) use scan::Reach;
 pub use scan::Visitor;
-pub(crate) use scan::browse_by_scan;
-pub use shared_limit::SharedLimit;
-pub(crate) use shared_limit::{Grant, Hindrance, Pause, Permits, Reservation, Schedule};
+pub use shared_limit::{Grant, Pause, Reservation, Schedule, SharedLimit};
+pub(crate) use shared_limit::{Hindrance, Permits};
 pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
 
-use self::caveats::Caveats;
 use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::connection::Compression;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
 use crate::message::trace::are_spans_enabled;
-use crate::message::{Message, cannot_expire};
 use crate::queue::missing;
 use crate::source::{
     MessageSource, ReadStats, SourceOptions, discard_dead_letters, name_group, read_stats_with,
@@ -94,7 +99,9 @@ struct Open<B: ?Sized> {
     catalog: OnceLock<Catalog>,
     /// The hosts and the database, without a login.
     location: OnceLock<String>,
-    caveats: Caveats,
+    /// The caveats that this connection has logged.
+    logged_caveats: Mutex<HashSet<String>>,
+    facts: BrokerFacts,
     backend: B,
 }
 
@@ -102,14 +109,14 @@ struct Open<B: ?Sized> {
 impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
-        let (deploy, catalog, caveats) = (OnceLock::new(), OnceLock::new(), Caveats::default());
         Self(
             Arc::new(Open {
                 sources: OpenSources::default(),
-                deploy,
-                catalog,
+                deploy: OnceLock::new(),
+                catalog: OnceLock::new(),
                 location: OnceLock::new(),
-                caveats,
+                logged_caveats: Mutex::default(),
+                facts: backend.facts(),
                 backend,
             }),
             Compression::None,
@@ -121,14 +128,30 @@ impl Broker {
     }
 
     /// Returns the backend, unless this connection is closed.
-    pub(crate) fn backend(&self, operation: &'static str) -> Result<&dyn Backend> {
+    fn backend(&self, operation: &'static str) -> Result<&dyn Backend> {
         self.0.sources.check_open(operation)?;
         Ok(&self.0.backend)
     }
 
+    /// Calls the backend, unless this connection is closed.
+    pub(crate) async fn call<'a, T>(
+        &'a self,
+        operation: &'static str,
+        call: impl FnOnce(&'a dyn Backend) -> BoxFuture<'a, Result<T>>,
+    ) -> Result<T> {
+        let backend = self.backend(operation)?;
+        call(backend).await.map_err(|error| backend.explain(error))
+    }
+
+    /// Returns the view of a queue, unless the broker lacks one of the options.
+    pub(crate) fn view<'a>(&self, queue: &'a str, options: &'a SourceOptions) -> Result<View<'a>> {
+        self.0.facts.check_options(queue, options)?;
+        Ok(View { queue, options })
+    }
+
     /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`.
     pub fn system(&self) -> &'static str {
-        self.0.backend.system()
+        self.0.facts.system
     }
 
     /// Returns the hosts and the virtual host, database or file, as the settings name them. It never contains a login.
@@ -153,7 +176,8 @@ impl Broker {
         queue: &str,
         options: &SourceOptions,
     ) -> Result<Arc<dyn MessageSource>> {
-        let source = self.backend("open")?.source_with(queue, options).await?;
+        let view = self.view(queue, options)?;
+        let source = self.call("open", |backend| backend.source(view)).await?;
         if options.discard_dead_letters {
             discard_dead_letters(&*source);
         }
@@ -186,35 +210,42 @@ impl Broker {
         options: &SourceOptions,
         message: Message,
     ) -> Result<()> {
-        let backend = self.backend("publish")?;
-        self.traced(queue, message, |message| backend.republish(queue, options, message)).await
+        let (backend, view) = (self.backend("publish")?, self.view(queue, options)?);
+        let republish = |message| {
+            self.0.facts.check_expiration(&message)?;
+            Ok(backend.republish(view, message))
+        };
+        self.traced(queue, message, republish).await
     }
 
     pub(crate) fn needs_serial_publishing(&self, queue: &str) -> bool {
-        self.0.backend.needs_serial_publishing(queue)
+        (self.0.facts.needs_serial_publishing)(queue)
     }
 
     /// Returns the number of publishes that can run at once, and still keep their order.
     pub(crate) fn max_unconfirmed(&self, queue: &str) -> usize {
-        self.0.backend.max_unconfirmed(queue).max(1)
+        let facts = &self.0.facts;
+        if self.needs_serial_publishing(queue) && !facts.orders_publishes {
+            1
+        } else {
+            facts.max_unconfirmed.max(1)
+        }
     }
 
-    /// Runs `publish` in a span, and puts the trace context of the span on the message.
+    /// Puts the trace context of a new span on the message, and publishes it in that span. `publish` checks the message in
+    /// this final form, and returns the call of the backend.
     async fn traced<T, F>(
         &self,
         destination: &str,
         message: Message,
-        publish: impl FnOnce(Message) -> F,
+        publish: impl FnOnce(Message) -> Result<F>,
     ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        // The backend of another crate would ignore it. The adapter checks it for the others.
-        if message.expiration().is_some() && self.0.backend.builtin().is_none() {
-            return Err(cannot_expire());
-        }
         let (span, message) = self.start_span(destination, message);
-        let sent = publish(message).instrument(span.clone()).await;
+        let sending = publish(message).inspect_err(|error| record_failure(&span, error))?;
+        let sent = sending.instrument(span.clone()).await.map_err(|error| self.0.backend.explain(error));
         sent.inspect_err(|error| record_failure(&span, error))
     }
 

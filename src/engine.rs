@@ -4,7 +4,7 @@
 //! only the leases of messages that wait inside it. The consumer renews the others, and the driver reconnects.
 //!
 //! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
-//! `conformance_tests!`, from the feature `conformance`.
+//! `conformance_tests!`, from the feature `conformance`. [Writing a driver](crate::guide::writing_a_driver) shows both.
 
 // `fetch`, `settle`, `sweep`, `look` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.
@@ -17,6 +17,7 @@ mod crashes;
 mod delayed;
 mod driver;
 mod dropped;
+mod facts;
 mod fetch;
 mod guard;
 mod holds;
@@ -55,8 +56,9 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-pub use driver::{Action, Driver};
-pub(crate) use looks::{Findings, Look, Looking, Lookout};
+pub use driver::{Action, Credit, Driver, Fetch};
+pub use facts::SourceFacts;
+pub use looks::{Findings, Look};
 
 use self::recovery::Call;
 use self::reply::first_error;
@@ -83,8 +85,12 @@ impl<D: Driver> Engine<D> {
         Self(Shared::new(driver, clock))
     }
 
-    /// Creates a source, and lets its driver look at the broker for the first time.
-    pub(crate) async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
+    /// Creates a source like [`new`](Self::new), and lets its driver [look](Driver::look) at the broker for the first time.
+    ///
+    /// # Errors
+    ///
+    /// The error of that look.
+    pub async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
         let engine = Self::new(driver, clock);
         engine.0.look_first().await?;
         Ok(engine)
@@ -97,7 +103,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn system(&self) -> &'static str {
-        self.0.driver.system()
+        self.0.driver.facts().system
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -121,7 +127,7 @@ impl<D: Driver> MessageSource for Engine<D> {
         if limits.messages != usize::MAX && self.0.is_keyed_by_single_consumer() {
             limits.of_single_consumer.get_or_insert(limits.messages);
         }
-        limits.ordered |= self.0.driver.key_facts().is_left_to_consumer;
+        limits.ordered |= self.0.driver.facts().keys.is_left_to_consumer;
         self.0.with(|state| state.budget.limits = limits);
         true
     }
@@ -212,15 +218,16 @@ impl<D: Driver> EngineState for Shared<D> {
     }
 
     fn key_facts(&self) -> KeyFacts {
-        self.driver.key_facts()
+        self.driver.facts().keys
     }
 
     fn is_keyed_by_single_consumer(&self) -> bool {
-        self.driver.key_facts().is_left_to_consumer && self.driver.has_single_consumer()
+        let facts = self.driver.facts();
+        facts.keys.is_left_to_consumer && facts.has_single_consumer
     }
 
     fn retry_limits(&self) -> RetryLimits {
-        self.driver.retry_limits()
+        self.driver.facts().retry_limits
     }
 
     fn dead_letter_destination(&self, message: &Message) -> Destination {
@@ -229,7 +236,7 @@ impl<D: Driver> EngineState for Shared<D> {
 
     fn has_order(&self) -> bool {
         self.capabilities.partitioned
-            || self.driver.has_single_consumer()
+            || self.driver.facts().has_single_consumer
             || self.with(|state| state.budget.limits.ordered)
     }
 }

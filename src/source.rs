@@ -44,7 +44,8 @@ pub(crate) use internals::{
     read_stats_with,
 };
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
-pub(crate) use keys::{KeyFacts, KeySignals, LastKeyFacts};
+pub use keys::KeyFacts;
+pub(crate) use keys::{KeySignals, LastKeyFacts};
 pub(crate) use retry_in_place::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio_util::sync::CancellationToken;
 use windlass::Message;
-use windlass::engine::{Action, Driver};
+use windlass::engine::{Action, Driver, Fetch, SourceFacts};
 use windlass::source::Capabilities;
 
 /// A queue that costs almost nothing, because it delivers clones of a few messages.
@@ -45,16 +45,12 @@ impl Driver for &'static FreeQueue {
         "overhead"
     }
 
-    fn system(&self) -> &'static str {
-        "bench"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("bench", Capabilities::new())
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
-    }
-
-    async fn fetch(&self, max: usize) -> windlass::Result<Vec<(Message, ())>> {
-        Ok(self.take(max).map(|message| (message, ())).collect())
+    async fn fetch(&self, request: Fetch) -> windlass::Result<Vec<(Message, ())>> {
+        Ok(self.take(request.max).map(|message| (message, ())).collect())
     }
 
     async fn settle(&self, batch: &[((), Action)]) -> windlass::Result<Vec<windlass::Result<()>>> {

@@ -3,16 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::{BoxFuture, ready};
 
-use super::{Builtin, ListedQueue, Once, Published, Visitor, cannot_deduplicate};
+use super::refusals::{
+    cannot_convert, cannot_declare, cannot_deduplicate, cannot_key, cannot_limit, cannot_list, cannot_route,
+    unsupported,
+};
+use super::{
+    Binding, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish, PublishOnce,
+    Published, Reservation, Routed, Survey, View, Visitor,
+};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
-
-/// The default of [`Backend::max_unconfirmed`].
-pub(crate) const MAX_UNCONFIRMED: usize = 4_096;
+use crate::topology::Topology;
 
 /// The number of messages in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,27 +32,64 @@ pub struct QueueStats {
     pub in_flight: Option<u64>,
 }
 
-/// The implementation of a [`Broker`](super::Broker). The methods of `Broker` with the same names describe these methods.
+/// The implementation of a [`Broker`](super::Broker). Each built-in broker has one, and so does
+/// [a new one](crate::guide::writing_a_driver#the-backend).
 ///
-/// `close` is called after all sources are closed. By default, the methods with options refuse all of them.
-/// [`DeadLetters`](crate::dead_letters::DeadLetters) reads a dead-letter queue with options that name the queue itself
-/// as its dead-letter queue.
-#[allow(missing_docs)]
+/// **This contract may change in any minor release**, such as from 0.2 to 0.3.
+///
+/// The methods of `Broker` with the same names describe the behaviour and the errors. `Broker` has checked each request
+/// against the [facts](Self::facts). An optional method returns `Unsupported`, unless it names another default.
+// Other crates cannot name the types of the hidden methods, so they keep the defaults.
+#[allow(private_interfaces)]
 pub trait Backend: Send + Sync + 'static {
-    fn system(&self) -> &'static str;
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>>;
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>>;
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>>;
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>>;
+    /// Returns the facts about the broker. [`Broker::new`](super::Broker::new) calls it once.
+    fn facts(&self) -> BrokerFacts;
 
+    /// Opens a source, usually an [`Engine`](crate::engine::Engine). Returns `NotFound` if the queue does not exist.
+    ///
+    /// An engine obeys [`SourceOptions::discard_dead_letters`] by itself. Any other source must obey it, or be refused here.
+    fn source<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>>;
+
+    /// Stores a message, and returns when the broker has confirmed it. Returns `Unroutable` if the queue does not exist.
+    fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>>;
+
+    /// Creates a queue and its dead-letter queue, `<queue>.dlq`, unless it is one. Leaves existing ones as they are.
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
+
+    /// Deletes a queue with its messages, but not its dead-letter queue. Succeeds if it does not exist.
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
+
+    /// Counts the messages of a queue. Returns `NotFound` if it does not exist.
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>>;
+
+    /// Passes the messages of the [wanted part](Visitor::part) to `visitor`, oldest first and page by page, until it
+    /// [wants](Visitor::wanted) no more. Leaves them in the queue. Returns `NotFound` if that does not exist.
+    ///
+    /// [`DeadLetters`](crate::dead_letters::DeadLetters) reads a dead-letter queue with options that name the queue itself
+    /// as its dead-letter queue.
+    fn scan<'a>(&'a self, view: View<'a>, visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>>;
+
+    /// Disconnects, after all sources are closed. Default: does nothing.
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
+    /// Returns the clock of the broker. Default: the real time.
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(SystemClock)
+    }
+
+    /// Sends one small request, for [`Broker::health`](super::Broker::health), which has the timeout.
+    ///
+    /// Default: calls `stats` for the queue `windlass-health-check`, and takes `NotFound` and `Refused` as answers.
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async {
+            let options = &SourceOptions::default();
+            match self.stats(View { queue: "windlass-health-check", options }).await {
+                Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => Err(error),
+                _ => Ok(()),
+            }
+        })
     }
 
     /// Returns `Invalid` if `create_queue` would refuse this name. Creates nothing. Default: accepts all names.
@@ -55,185 +98,161 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        let _ = (queue, message, delay);
-        unsupported("publish after a delay")
+    /// Returns the name of the queue that has the dead letters of a source. Default: [`SourceOptions::dead_letters_of`].
+    fn dead_letter_queue<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(ready(Ok(view.options.dead_letters_of(view.queue))))
     }
 
-    /// Stores the key and the message in one atomic step, unless the key is in use. The key and its window are valid.
-    fn publish_once<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        once: &'a Once,
-    ) -> BoxFuture<'a, Result<Published>> {
-        let _ = (queue, message, once);
-        Box::pin(ready(Err(cannot_deduplicate())))
+    /// Publishes a received message again, as a redrive does. Other groups must not see it. Default: calls `publish`.
+    fn republish<'a>(&'a self, view: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
+        self.publish(Publish { queue: view.queue, message, delay: None })
     }
 
-    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        let _ = (topic, message);
-        unsupported("broadcast")
-    }
-
-    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let _ = topic;
-        unsupported("subscribe")
-    }
-
-    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let _ = queue;
-        unsupported("claim")
-    }
-
-    /// Publishes to an exchange. The message has this exchange and this key as its [route](Message::route).
-    fn publish_to<'a>(
-        &'a self,
-        exchange: &'a str,
-        key: &'a str,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        let _ = (exchange, key, message);
-        unsupported("publish to an exchange")
-    }
-
-    fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
-        let _ = (queue, exchange, pattern);
-        unsupported("bind")
-    }
-
-    fn unbind<'a>(
-        &'a self,
-        queue: &'a str,
-        exchange: &'a str,
-        pattern: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        let _ = (queue, exchange, pattern);
-        unsupported("unbind")
-    }
-
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            refuse_options(queue, options)?;
-            self.source(queue).await
-        })
-    }
-
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            refuse_options(queue, options)?;
-            self.stats(queue).await
-        })
-    }
-
-    /// Passes the waiting messages to `visitor`, page by page, until it wants no more. Leaves them in the queue.
-    ///
-    /// Default: calls `browse` once, which needs memory for all messages.
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        mut visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            refuse_options(queue, options)?;
-            let limit = match visitor.left() {
-                usize::MAX => self.stats(queue).await?.ready.try_into().unwrap_or(usize::MAX),
-                limit => limit,
-            };
-            self.browse(queue, limit).await?.into_iter().for_each(|message| visitor.visit(message));
-            Ok(())
-        })
-    }
-
+    /// Returns the queues and the dead-letter queues, in any order.
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(ready(Err(cannot_list())))
+        fail(cannot_list())
     }
 
     /// Returns the time for which the oldest ready message has waited. Must not deliver a message. Default: `None`.
-    fn age_of_oldest<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        let _ = (queue, options);
+    fn age_of_oldest<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        let _ = view;
         Box::pin(ready(Ok(None)))
     }
 
-    /// Returns the name of the queue that has the dead letters of a source with these options.
-    fn dead_letter_queue<'a>(
+    /// Creates a [keyed queue](crate::guide::writing_a_driver#keyed-queues) and its plain dead-letter queue, unless the name
+    /// is in use. Returns the limit that the queue then has, or `None` if it is a plain one.
+    fn create_keyed_queue<'a>(
         &'a self,
         queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        Box::pin(ready(refuse_options(queue, options).map(|()| options.dead_letters_of(queue))))
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        let _ = max_per_key;
+        fail(cannot_key(queue))
     }
 
-    /// Publishes a received message again, for the sources with these options only. Other groups must not see it.
-    fn republish<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        let _ = options;
-        self.publish(queue, message)
+    /// Gives an existing queue this limit, or with `None` makes it a plain one.
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        let _ = max_per_key;
+        fail(cannot_convert(queue))
     }
 
-    /// Returns true if the queue promises an order that concurrent publishes would lose. Default: false.
-    fn needs_serial_publishing(&self, queue: &str) -> bool {
+    /// Returns the limit of a keyed queue, so that tools can warn before they break its order. Default: `None`.
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
         let _ = queue;
-        false
+        Box::pin(ready(Ok(None)))
     }
 
-    /// Returns the number of messages that [`publish_all`](super::Broker::publish_all) publishes at once. Default:
-    /// 4,096, or 1 if the queue [needs serial publishing](Self::needs_serial_publishing).
-    fn max_unconfirmed(&self, queue: &str) -> usize {
-        if self.needs_serial_publishing(queue) { 1 } else { MAX_UNCONFIRMED }
+    /// [Applies](Reservation::apply) a request to the stored [`Schedule`](super::Schedule) of the shared limit with this
+    /// name, in one atomic step.
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        let _ = (limit, request);
+        fail(cannot_limit())
+    }
+
+    /// [Applies](Pause::apply) a request to the pause of the shared limit with this name, in one atomic step.
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        let _ = (limit, request);
+        fail(cannot_limit())
+    }
+
+    /// Stores the deduplication key and the message in one atomic step, unless the key is in use.
+    fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
+        let _ = request;
+        fail(cannot_deduplicate())
+    }
+
+    /// Publishes to an exchange. Returns `Unroutable` if no queue is bound for the key.
+    fn publish_to<'a>(&'a self, request: Routed<'a>) -> BoxFuture<'a, Result<()>> {
+        let _ = request;
+        fail(cannot_route())
+    }
+
+    /// Adds a binding, and creates its exchange if that is missing.
+    fn bind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        let _ = binding;
+        fail(unsupported("bind"))
+    }
+
+    /// Removes a binding. Succeeds if it does not exist.
+    fn unbind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        let _ = binding;
+        fail(unsupported("unbind"))
+    }
+
+    /// Publishes to all current subscribers of a topic. Succeeds if there are none.
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        let _ = (topic, message);
+        fail(unsupported("broadcast"))
+    }
+
+    /// Opens a source for the messages that are broadcast to a topic from now on.
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        let _ = topic;
+        fail(unsupported("subscribe"))
+    }
+
+    /// Creates an exclusive queue, and opens its only source.
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        let _ = queue;
+        fail(unsupported("claim"))
+    }
+
+    // The other methods serve built-in brokers.
+
+    /// Completes the error of any other method.
+    #[doc(hidden)]
+    fn explain(&self, error: Error) -> Error {
+        error
     }
 
     #[doc(hidden)]
-    fn builtin(&self) -> Option<Builtin<'_>> {
-        None
+    fn declare<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Result<()>> {
+        fail(cannot_declare())
+    }
+
+    /// See [`Broker::migrate_with_lock_wait`](super::Broker::migrate_with_lock_wait).
+    #[doc(hidden)]
+    fn migrate(&self, _lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    /// Counts like `stats`. A missing permission for anything else must only leave that unknown.
+    #[doc(hidden)]
+    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(self.stats(view).map_ok(Survey::from))
+    }
+
+    /// Returns the settings of a queue because of which the broker removes waiting messages, such as a TTL.
+    #[doc(hidden)]
+    fn find_limits<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    /// Returns the caveats of a redrive to this queue, if it has fewer than the facts name for any queue.
+    #[doc(hidden)]
+    fn redrive_caveats<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
+    #[doc(hidden)]
+    fn change<'a>(&'a self, _: View<'a>, _: Change, _: &'a [Key]) -> BoxFuture<'a, Result<u64>> {
+        fail(unsupported("change messages"))
+    }
+
+    /// Returns false if `Hold::Take` has not got the dead letter.
+    #[doc(hidden)]
+    fn hold<'a>(&'a self, _: View<'a>, _: Hold, _: &'a Key) -> BoxFuture<'a, Result<bool>> {
+        fail(unsupported("redrive"))
+    }
+
+    /// Empties a queue with a command of the broker.
+    #[doc(hidden)]
+    fn empty<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<()>> {
+        fail(unsupported("empty queue"))
     }
 }
 
-/// Accepts only options that mean the same as the default.
-fn refuse_options(queue: &str, options: &SourceOptions) -> Result<()> {
-    let default = SourceOptions::default();
-    let dead_letter_queue =
-        options.dead_letter_queue.clone().filter(|name| *name == default.dead_letters_of(queue));
-    options.refuse_beyond(&SourceOptions { dead_letter_queue, ..default })
-}
-
-pub(crate) fn cannot_list() -> Error {
-    Error::new(ErrorKind::Unsupported, "list queues").with_message(
-        "pass the queue names explicitly; on RabbitMQ, you can set `Connector::management_api` instead",
-    )
-}
-
-pub(crate) fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
-    let fix = match operation {
-        "publish after a delay" => {
-            "publish without a delay, or choose a broker that supports delays (see `docs/brokers.md`)"
-        }
-        "publish to an exchange" => {
-            "publish directly to a queue, or choose a broker that supports exchanges (see `docs/brokers.md`)"
-        }
-        _ => "choose a broker that supports this operation (see `docs/brokers.md`)",
-    };
-    Box::pin(ready(Err(Error::new(ErrorKind::Unsupported, operation).with_message(fix))))
+fn fail<T: Send + 'static>(error: Error) -> BoxFuture<'static, Result<T>> {
+    Box::pin(ready(Err(error)))
 }

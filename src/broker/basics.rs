@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::creation::CREATE;
-use super::{Broker, QueueStats, name_queue};
+use super::{Broker, Publish, QueueStats, name_queue};
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::message::Message;
@@ -27,8 +27,8 @@ impl Broker {
         if self.0.deploy.get().is_some() {
             return self.create_queues_boxed(vec![queue.to_owned()]).await;
         }
-        check_name(CREATE, queue)?;
-        self.backend(CREATE)?.create_queue(queue).await
+        self.check_new_name(CREATE, queue)?;
+        self.call(CREATE, |backend| backend.create_queue(queue)).await
     }
 
     /// Publishes a message, and returns when the broker has confirmed it.
@@ -49,9 +49,11 @@ impl Broker {
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, self.compress(message.into())?, |message| backend.publish(queue, message))
-            .await
-            .map_err(name_queue(queue))
+        let publish = |message| {
+            self.0.facts.check_message(&message, "queue", queue)?;
+            Ok(backend.publish(Publish { queue, message, delay: None }))
+        };
+        self.traced(queue, self.compress(message.into())?, publish).await.map_err(name_queue(queue))
     }
 
     /// Publishes a message that is delivered after a delay. Returns when the broker has confirmed it.
@@ -72,11 +74,11 @@ impl Broker {
     ) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, self.compress(message.into())?, |message| {
-            backend.publish_after(queue, message, delay)
-        })
-        .await
-        .map_err(name_queue(queue))
+        let publish = |message| {
+            self.0.facts.check_delayed(&message, queue, delay)?;
+            Ok(backend.publish(Publish { queue, message, delay: Some(delay) }))
+        };
+        self.traced(queue, self.compress(message.into())?, publish).await.map_err(name_queue(queue))
     }
 
     /// Publishes a payload to a typed queue. For headers, use [`Queue::message`].
@@ -141,7 +143,8 @@ impl Broker {
     ///
     /// The errors of [`stats`](Self::stats), and `Unsupported` for an option that the broker does not have.
     pub async fn stats_with(&self, queue: &str, options: &SourceOptions) -> Result<QueueStats> {
-        self.backend("stats")?.stats_with(queue, options).await
+        let view = self.view(queue, options)?;
+        self.call("stats", |backend| backend.stats(view)).await
     }
 
     /// Closes all sources of this connection, and the connection.

@@ -79,8 +79,7 @@ impl Broker {
         S: Stream<Item = (Message, T)> + Unpin,
     {
         let max_count = max_count.min(self.max_unconfirmed(queue)).max(1);
-        let serial_size = self.0.backend.builtin().and_then(|builtin| builtin.0.serial_size());
-        let serial_size = serial_size.unwrap_or(usize::MAX);
+        let serial_size = self.0.facts.serial_size.unwrap_or(usize::MAX);
         let mut messages = messages.peekable();
         let mut unconfirmed = FuturesOrdered::new();
         let mut bytes = 0;

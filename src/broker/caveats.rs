@@ -1,12 +1,7 @@
 //! The ways in which a broker forces a copy to differ from its original.
 
-use std::collections::HashSet;
-use std::sync::OnceLock;
-
-use parking_lot::Mutex;
-
 use super::Broker;
-use crate::error::{Chain, ErrorKind, Escaped};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
 
 /// A command that copies messages.
@@ -26,19 +21,8 @@ pub enum Copying {
 /// Returns the caveats of a command for a queue. Each names the difference and its cause, like the text of an error.
 pub(crate) type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
 
-#[derive(Default)]
-pub(super) struct Caveats {
-    find: OnceLock<FindCaveats>,
-    logged: Mutex<HashSet<String>>,
-}
-
 /// # Caveats for tools
 impl Broker {
-    pub(crate) fn with_caveats(self, find: FindCaveats) -> Self {
-        self.0.caveats.find.get_or_init(|| find);
-        self
-    }
-
     /// Returns a sentence for each thing that this broker does not let a command keep, such as a property or an order.
     /// Empty if other programs see each copy as its producer sent it.
     ///
@@ -53,15 +37,14 @@ impl Broker {
     /// # }
     /// ```
     pub fn caveats(&self, command: Copying, queue: &str) -> Vec<String> {
-        let found = self.0.caveats.find.get().map(|find| find(command, queue));
-        found.into_iter().flatten().map(Into::into).collect()
+        (self.0.facts.caveats)(command, queue).into_iter().map(Into::into).collect()
     }
 
     /// Like [`caveats`](Self::caveats) for a redrive, but asks the broker which of them apply to this queue.
     pub(crate) async fn redrive_caveats(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
         // If the broker cannot tell, all of them may apply.
-        if let Ok(Some(backend)) = self.builtin("find queue")
-            && let Ok(Some(found)) = backend.redrive_caveats(queue, options).await
+        if let Ok(view) = self.view(queue, options)
+            && let Ok(Some(found)) = self.call("find queue", |backend| backend.redrive_caveats(view)).await
         {
             return found.into_iter().map(Into::into).collect();
         }
@@ -70,17 +53,16 @@ impl Broker {
 
     /// Returns a caveat for each setting of a queue that can remove a copy before a consumer takes it.
     pub(crate) async fn find_limits(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
-        // The command itself reports a closed broker or a missing queue.
-        let Ok(Some(backend)) = self.builtin("find queue") else { return Vec::new() };
         let caveat = |setting| {
             format!(
                 "redriven or moved messages may be discarded unless they are consumed in time, because \
                  queue \"{queue}\" has `{setting}`; start its consumers first"
             )
         };
-        match backend.find_limits(queue, options).await {
+        match self.removing_settings(queue, options).await {
             Ok(settings) => settings.into_iter().map(caveat).collect(),
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            // The command itself reports these.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Closed) => Vec::new(),
             Err(error) => {
                 vec![format!(
                     "failed to check whether queue \"{queue}\" has a TTL; if it has one, start its consumers \
@@ -91,9 +73,19 @@ impl Broker {
         }
     }
 
+    /// Returns the settings of a queue because of which the broker removes waiting messages, such as a TTL.
+    pub(crate) async fn removing_settings(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+    ) -> Result<Vec<&'static str>> {
+        let view = self.view(queue, options)?;
+        self.call("find queue", |backend| backend.find_limits(view)).await
+    }
+
     /// Logs the caveats that this connection has not logged yet.
     pub(crate) fn warn_of(&self, mut caveats: Vec<String>, queue: &str) {
-        caveats.retain(|caveat| self.0.caveats.logged.lock().insert(caveat.clone()));
+        caveats.retain(|caveat| self.0.logged_caveats.lock().insert(caveat.clone()));
         for caveat in caveats {
             tracing::warn!(target: "windlass::caveats", queue, "{}", Escaped(&caveat));
         }

@@ -88,17 +88,17 @@ impl Broker {
     #[inline(never)]
     pub(super) fn create_queues_boxed(&self, queues: Vec<String>) -> Precompiled<'_, Result<()>> {
         Box::pin(async move {
-            let backend = self.backend(CREATE)?;
+            self.0.sources.check_open(CREATE)?;
             for queue in &queues {
                 check_name(CREATE, queue)?;
-                backend.check_queue_name(queue).await.map_err(with_queue(queue))?;
+                self.check_queue_name(queue).await.map_err(with_queue(queue))?;
             }
             if let Some(deploy) = self.0.deploy.get() {
                 deploy(&queues).await?;
             }
             // After a deployment, this finds the queues, and refuses those of the wrong type.
             for queue in &queues {
-                backend.create_queue(queue).await.map_err(with_queue(queue))?;
+                self.call(CREATE, |backend| backend.create_queue(queue)).await.map_err(with_queue(queue))?;
             }
             Ok(())
         })
@@ -113,7 +113,19 @@ impl Broker {
     ///
     /// The error of the broker.
     pub async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.backend("delete queue")?.delete_queue(queue).await
+        self.call("delete queue", |backend| backend.delete_queue(queue)).await
+    }
+
+    /// Refuses a name that no queue of this broker can have.
+    pub(super) fn check_new_name(&self, operation: &'static str, queue: &str) -> Result<()> {
+        check_name(operation, queue)?;
+        (self.0.facts.check_name)(operation, queue)
+    }
+
+    /// Returns `Invalid` if `create_queue` would refuse this name. Creates nothing.
+    pub(crate) async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        (self.0.facts.check_name)(CREATE, queue)?;
+        self.call(CREATE, |backend| backend.check_queue_name(queue)).await
     }
 
     /// Makes a new connection create its queues with `deploy`.

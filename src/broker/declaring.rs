@@ -32,6 +32,6 @@ impl Broker {
     ))]
     pub async fn declare(&self, topology: &Topology) -> Result<()> {
         topology.check()?;
-        self.only_builtin(DECLARE)?.declare(topology).await
+        self.call(DECLARE, |backend| backend.declare(topology)).await
     }
 }

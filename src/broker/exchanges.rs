@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 
-use super::Broker;
+use super::{Binding, Broker, Routed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};
 use crate::queue::check_name;
@@ -36,10 +36,7 @@ impl Broker {
     /// queue is full, because others may have the message. `Unsupported` on other brokers.
     #[doc(alias("basic_publish", "mandatory"))]
     pub async fn publish_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
-        check_exchange(exchange)?;
-        let (backend, message) =
-            (self.backend("publish")?, self.compress(message.into())?.with_route(Route::new(exchange, key)));
-        let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
+        let published = self.route(exchange, key, message.into(), true);
         published.await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
                 "no queue is bound to exchange {exchange:?} for the routing key {key:?}; bind a queue with \
@@ -74,17 +71,21 @@ impl Broker {
     /// The errors of [`publish_to`](Self::publish_to), except `Unroutable`. A missing exchange is still `NotFound`.
     #[doc(alias("basic_publish", "mandatory", "emit", "publish_event"))]
     pub async fn broadcast_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
+        self.route(exchange, key, message.into(), false).await
+    }
+
+    async fn route(&self, exchange: &str, key: &str, message: Message, is_mandatory: bool) -> Result<()> {
         check_exchange(exchange)?;
         let backend = self.backend("publish")?;
-        let message = self.compress(message.into())?.with_route(Route::new(exchange, key));
-        self.traced(exchange, message, |message| {
-            let published = match backend.builtin() {
-                Some(builtin) => builtin.0.broadcast_to(exchange, key, message),
-                None => backend.publish_to(exchange, key, message),
-            };
-            published.map(accept_unroutable)
-        })
-        .await
+        let publish = |message| {
+            self.0.facts.check_message(&message, "exchange", exchange)?;
+            let published = backend.publish_to(Routed { exchange, key, message, is_mandatory });
+            Ok(published.map(move |result| match result {
+                Err(error) if !is_mandatory && error.kind() == ErrorKind::Unroutable => Ok(()),
+                other => other,
+            }))
+        };
+        self.traced(exchange, self.compress(message)?.with_route(Route::new(exchange, key)), publish).await
     }
 
     /// Binds a queue to an exchange, for the keys that match a pattern. Succeeds if the binding exists.
@@ -97,7 +98,7 @@ impl Broker {
     /// `NotFound` if the queue does not exist. `Unsupported` except on RabbitMQ and in memory.
     pub async fn bind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         check_name("bind", exchange)?;
-        self.backend("bind")?.bind(queue, exchange, pattern).await
+        self.call("bind", |backend| backend.bind(Binding { queue, exchange, pattern })).await
     }
 
     /// Removes a binding. Succeeds if it does not exist.
@@ -107,14 +108,7 @@ impl Broker {
     /// `Unsupported` on brokers without [`bind`](Self::bind).
     pub async fn unbind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         check_name("unbind", exchange)?;
-        self.backend("unbind")?.unbind(queue, exchange, pattern).await
-    }
-}
-
-fn accept_unroutable(published: Result<()>) -> Result<()> {
-    match published {
-        Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
-        other => other,
+        self.call("unbind", |backend| backend.unbind(Binding { queue, exchange, pattern })).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Broker;
 use crate::clock::within;
-use crate::error::{Chain, ErrorKind, Result};
+use crate::error::{Chain, ErrorKind};
 use crate::precompiled::Precompiled;
 use crate::source::Health;
 
@@ -37,7 +37,8 @@ impl Broker {
     #[inline(never)]
     fn health_boxed(&self) -> Precompiled<'_, Health> {
         Box::pin(async move {
-            match within(&*self.clock(), LIMIT, self.ping()).await {
+            let ping = self.call("check health", |backend| backend.ping());
+            match within(&*self.clock(), LIMIT, ping).await {
                 Some(Ok(())) => Health::Ready,
                 Some(Err(error)) if error.kind() == ErrorKind::Closed => Health::Closed,
                 Some(Err(error)) => Health::NotReady { reason: Chain(&error).to_string() },
@@ -46,16 +47,5 @@ impl Broker {
                 },
             }
         })
-    }
-
-    async fn ping(&self) -> Result<()> {
-        if let Some(backend) = self.builtin("check health")? {
-            return backend.ping().await;
-        }
-        match self.stats("windlass-health-check").await {
-            // A refusal is an answer, too.
-            Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => Err(error),
-            _ => Ok(()),
-        }
     }
 }

@@ -71,7 +71,8 @@ impl Broker {
     ///   SQS, and on PostgreSQL and SQLite until an old schema is [migrated](Self::migrate).
     pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
         let wanted = check(CREATE, queue, max_per_key)?;
-        let found = self.only_builtin(CREATE)?.create_keyed_queue(queue, wanted).await?;
+        self.check_new_name(CREATE, queue)?;
+        let found = self.call(CREATE, |backend| backend.create_keyed_queue(queue, wanted)).await?;
         compare_limits(queue, found, wanted)
     }
 
@@ -91,7 +92,7 @@ impl Broker {
     pub async fn convert_queue(&self, queue: &str, max_per_key: Option<usize>) -> Result<()> {
         check_name(CONVERT, queue)?;
         let limit = max_per_key.map(|limit| check(CONVERT, queue, limit)).transpose()?;
-        self.only_builtin(CONVERT)?.convert_queue(queue, limit).await?;
+        self.call(CONVERT, |backend| backend.convert_queue(queue, limit)).await?;
         if limit.is_some() {
             let caveat = format!(
                 "queue \"{queue}\" is now keyed, so its consumers need windlass 0.1.3 or later; before you \
@@ -105,8 +106,7 @@ impl Broker {
 
     /// Returns true if a queue keeps the order of each key. The command that asks reports an error by itself.
     pub(crate) async fn keeps_order(&self, queue: &str) -> bool {
-        let Ok(Some(backend)) = self.builtin("find queue") else { return false };
-        matches!(backend.max_per_key(queue).await, Ok(Some(1)))
+        matches!(self.call("find queue", |backend| backend.max_per_key(queue)).await, Ok(Some(1)))
     }
 }
 

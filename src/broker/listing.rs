@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Broker, Hazards, Purpose, QueueStats, Totals};
+use super::{Backend, Broker, Hazards, Purpose, QueueStats, Totals};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
 
@@ -70,7 +70,7 @@ pub(crate) struct WaitQueue {
 }
 
 impl ListedQueue {
-    /// Creates an entry. For authors of a [`Backend`](super::Backend).
+    /// Creates an entry. For authors of a [`Backend`].
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), group: None, report: None }
     }
@@ -101,9 +101,9 @@ impl Broker {
     #[inline(never)]
     fn list_queues_boxed(&self) -> Precompiled<'_, Result<Vec<ListedQueue>>> {
         Box::pin(async move {
-            let backend = self.backend("list queues")?;
-            let mut queues =
-                self.0.catalog.get().map_or_else(|| backend.list_queues(), |list| list()).await?;
+            let list =
+                |backend| self.0.catalog.get().map_or_else(|| Backend::list_queues(backend), |list| list());
+            let mut queues = self.call("list queues", list).await?;
             queues.sort_by(|one, other| (&one.name, &one.group).cmp(&(&other.name, &other.group)));
             queues.dedup();
             Ok(queues)

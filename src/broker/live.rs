@@ -2,19 +2,16 @@
 
 use std::time::SystemTime;
 
-use super::{Broker, PrivateMethods};
-use crate::error::{Error, ErrorKind, Result};
+use super::Broker;
 
-/// The messages that a scan visits.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Part {
-    /// The messages of [`Broker::browse`]: the ready ones, and on NATS also those that were delivered and not acked.
-    Browsed,
+/// The messages that a [scan](super::Backend::scan) visits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    /// The messages that wait for a consumer, or for their key.
     Ready,
-    /// The ready ones, in a search for ids. NATS adds those that were delivered and not acked, and can delete them: a poison
-    /// message is never ready again.
-    Named,
+    /// The messages that wait for a retry, or were published with a delay.
     Delayed,
+    /// The messages that were fetched and not settled.
     InFlight,
 }
 
@@ -68,9 +65,10 @@ impl Hold {
     pub(crate) const MILLIS: i64 = 60_000;
 }
 
-/// The things that a kind of broker lets an operator do with the messages of a queue.
+/// The things that a broker lets an operator do with [waiting messages](crate::live). A part of its
+/// [facts](super::BrokerFacts).
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LiveFacts {
+pub struct LiveFacts {
     /// The reason why waiting messages cannot be listed.
     pub(crate) no_listing: Option<&'static str>,
     /// The reason why no single message can be changed.
@@ -131,7 +129,8 @@ impl LiveFacts {
         retries: RetryPlace::Delayed,
     };
 
-    pub(crate) const NONE: Self = {
+    /// The backend can scan only for [ready](Part::Ready) messages, as `browse` and the tools for dead letters do.
+    pub const NONE: Self = {
         const REASON: &str =
             "this broker's driver does not support the operation; use the broker's own tools";
         Self {
@@ -142,20 +141,13 @@ impl LiveFacts {
             ..Self::ALL
         }
     };
+
+    /// The backend can scan each [`Part`] without disturbing consumers, so operators can list the messages of a queue.
+    pub const LISTING: Self = Self { no_listing: None, lists_in_flight: true, ..Self::NONE };
 }
 
 impl Broker {
-    /// Returns the private methods of the backend. Returns `None` for that of another crate.
-    pub(crate) fn builtin(&self, operation: &'static str) -> Result<Option<&dyn PrivateMethods>> {
-        Ok(self.backend(operation)?.builtin().map(|builtin| builtin.0))
-    }
-
-    /// Like [`builtin`](Self::builtin), for an operation that the backend of another crate cannot have.
-    pub(crate) fn only_builtin(&self, operation: &'static str) -> Result<&dyn PrivateMethods> {
-        self.builtin(operation)?.ok_or_else(|| Error::new(ErrorKind::Unsupported, operation))
-    }
-
     pub(crate) fn live_facts(&self) -> LiveFacts {
-        self.0.backend.builtin().map_or(LiveFacts::NONE, |builtin| builtin.0.live_facts())
+        self.0.facts.live
     }
 }

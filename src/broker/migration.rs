@@ -45,9 +45,6 @@ impl Broker {
     ///
     /// The errors of [`migrate`](Self::migrate).
     pub async fn migrate_with_lock_wait(&self, lock_wait: Duration) -> Result<Option<Migration>> {
-        match self.builtin("migrate")? {
-            Some(backend) => backend.migrate(lock_wait).await,
-            None => Ok(None),
-        }
+        self.call("migrate", |backend| backend.migrate(lock_wait)).await
     }
 }

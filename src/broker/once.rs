@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Broker, name_queue};
+use super::{Broker, PublishOnce, name_queue};
 use crate::clock::LONGEST_WAIT;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -129,18 +129,16 @@ impl Broker {
         check_name("publish", queue)?;
         once.check().map_err(|error| error.with_context("queue", queue))?;
         let backend = self.backend("publish")?;
-        self.traced(queue, self.compress(message.into())?, |message| {
-            backend.publish_once(queue, message, &once)
-        })
-        .await
-        .map_err(name_queue(queue))
+        let (facts, once) = (&self.0.facts, &once);
+        let publish = |message| {
+            (facts.check_window)(queue, once.window)?;
+            if once.delay.is_zero() {
+                facts.check_message(&message, "queue", queue)?;
+            } else {
+                facts.check_delayed(&message, queue, once.delay)?;
+            }
+            Ok(backend.publish_once(PublishOnce { queue, message, once }))
+        };
+        self.traced(queue, self.compress(message.into())?, publish).await.map_err(name_queue(queue))
     }
-}
-
-/// Returns the error for a broker or a queue that has no keys.
-pub(crate) fn cannot_deduplicate() -> Error {
-    Error::new(ErrorKind::Unsupported, "publish once").with_message(
-        "the broker does not support deduplication; use `publish` with a stable id, and skip duplicates in \
-         the handler with `windlass::inbox`",
-    )
 }

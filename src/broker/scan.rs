@@ -3,9 +3,7 @@
 use std::fmt;
 use std::ops::ControlFlow;
 
-use futures::future::BoxFuture;
-
-use super::{Backend, Broker, Key, Part};
+use super::{Broker, Key, Part};
 use crate::error::Result;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -17,10 +15,23 @@ const LARGEST_PAGE: usize = 500;
 
 type Visit<'a> = dyn FnMut(Message, Key) -> ControlFlow<()> + Send + 'a;
 
-/// Takes the messages of a [`Backend::scan`], and sets the size of its pages.
+/// The purpose of a scan, for NATS, which can add messages that were delivered and not acked to the ready ones.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Reach {
+    /// Only the part itself.
+    Exact,
+    /// All that [`Broker::browse`] shows.
+    Browsed,
+    /// A search for ids, which must find a poison message although that is never ready again.
+    Named,
+}
+
+/// Takes the messages of a [scan](super::Backend::scan), and sets the size of its pages.
 pub struct Visitor<'a> {
     visit: &'a mut Visit<'a>,
     part: Part,
+    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
+    pub(crate) reach: Reach,
     left: usize,
     seen: usize,
     /// The size of the recent large messages.
@@ -31,12 +42,13 @@ impl<'a> Visitor<'a> {
     /// The size at which a page should end.
     pub(crate) const PAGE_BYTES: usize = 8 << 20;
 
-    /// Only the [`LiveFacts`](super::LiveFacts) of a broker allow another part than `Browsed`.
-    pub(crate) fn new(part: Part, limit: usize, visit: &'a mut Visit<'a>) -> Self {
-        Self { visit, part, left: limit, seen: 0, typical_bytes: 1 }
+    pub(crate) fn new(part: Part, reach: Reach, limit: usize, visit: &'a mut Visit<'a>) -> Self {
+        Self { visit, part, reach, left: limit, seen: 0, typical_bytes: 1 }
     }
 
-    pub(crate) fn part(&self) -> Part {
+    /// Returns the messages to visit. Always [`Part::Ready`], unless the backend declares
+    /// [`LiveFacts::LISTING`](super::LiveFacts::LISTING).
+    pub fn part(&self) -> Part {
         self.part
     }
 
@@ -73,7 +85,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// Returns the highest number of messages that may still be wanted.
-    pub(crate) fn left(&self) -> usize {
+    pub fn left(&self) -> usize {
         self.left
     }
 }
@@ -121,38 +133,24 @@ impl Broker {
         options: &'a SourceOptions,
         limit: usize,
     ) -> Precompiled<'a, Result<Vec<Message>>> {
-        Box::pin(async move { collect(self.backend("browse")?, queue, options, limit).await })
+        Box::pin(async move {
+            let mut messages = Vec::new();
+            let mut keep = |message, _| {
+                messages.push(message);
+                ControlFlow::Continue(())
+            };
+            let visitor = Visitor::new(Part::Ready, Reach::Browsed, limit, &mut keep);
+            let view = self.view(queue, options)?;
+            self.call("browse", |backend| backend.scan(view, visitor)).await?;
+            Ok(messages)
+        })
     }
-}
-
-/// Implements [`Backend::browse`] for a backend that has its own `scan`.
-pub(crate) fn browse_by_scan<'a>(
-    backend: &'a dyn Backend,
-    queue: &'a str,
-    limit: usize,
-) -> BoxFuture<'a, Result<Vec<Message>>> {
-    Box::pin(async move { collect(backend, queue, &SourceOptions::default(), limit).await })
-}
-
-async fn collect(
-    backend: &dyn Backend,
-    queue: &str,
-    options: &SourceOptions,
-    limit: usize,
-) -> Result<Vec<Message>> {
-    let mut messages = Vec::new();
-    let mut keep = |message, _| {
-        messages.push(message);
-        ControlFlow::Continue(())
-    };
-    backend.scan(queue, options, Visitor::new(Part::Browsed, limit, &mut keep)).await?;
-    Ok(messages)
 }
 
 #[test]
 fn pages_grow_and_shrink_with_the_size_of_their_messages() {
     let mut ignore = |_, _| ControlFlow::Continue(());
-    let mut visitor = Visitor::new(Part::Browsed, 5_000, &mut ignore);
+    let mut visitor = Visitor::new(Part::Ready, Reach::Browsed, 5_000, &mut ignore);
     let mut after = |count, bytes| {
         let message = Message::new(vec![0; bytes]);
         (0..count).for_each(|_| visitor.visit(message.clone()));

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::permits::Permits;
 pub(crate) use self::refusal::Hindrance;
-pub(crate) use self::schedule::{Grant, Pause, Reservation, Schedule};
+pub use self::schedule::{Grant, Pause, Reservation, Schedule};
 
 use self::acquire::Callers;
 use self::slots::{Reply, Slots};
@@ -158,7 +158,7 @@ impl SharedLimit {
         static REFUSALS: AtomicU64 = AtomicU64::new(0);
         let Limit { store, name, store_clock, .. } = &*self.0;
         let sent = clock.now();
-        let granted = store.only_builtin(Reservation::OPERATION)?.reserve(name, request).await;
+        let granted = store.call(Reservation::OPERATION, |backend| backend.reserve(name, request)).await;
         let grant = granted.map_err(|error| error.with_context("limit", &**name))?;
         let received = clock.now();
         let granted_at = store_clock.lock().translate(grant.now, sent, received);

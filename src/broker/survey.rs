@@ -252,9 +252,7 @@ impl Presence {
 impl Broker {
     /// Asks the connection. On RabbitMQ, [add](Survey::with_report) the report of the management API.
     pub(crate) async fn survey(&self, queue: &str, options: &SourceOptions) -> Result<Survey> {
-        match self.builtin("stats")? {
-            Some(backend) => backend.survey(queue, options).await,
-            None => self.stats_with(queue, options).await.map(Survey::from),
-        }
+        let view = self.view(queue, options)?;
+        self.call("stats", |backend| backend.survey(view)).await
     }
 }

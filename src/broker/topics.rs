@@ -23,7 +23,11 @@ impl Broker {
         check_name("broadcast", topic)?;
         let backend = self.backend("broadcast")?;
         let message = self.compress(message.into())?.with_route(Route::new(topic, ""));
-        self.traced(topic, message, |message| backend.broadcast(topic, message)).await
+        let publish = |message| {
+            self.0.facts.check_message(&message, "topic", topic)?;
+            Ok(backend.broadcast(topic, message))
+        };
+        self.traced(topic, message, publish).await
     }
 
     /// Publishes a payload to all current subscribers of a typed topic.
@@ -47,7 +51,7 @@ impl Broker {
     /// `Unsupported` on brokers without [`broadcast`](Self::broadcast).
     pub async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
         check_name("subscribe", topic)?;
-        self.0.sources.add(self.backend("subscribe")?.subscribe(topic).await?)
+        self.0.sources.add(self.call("subscribe", |backend| backend.subscribe(topic)).await?)
     }
 
     /// Creates an exclusive queue, which only the returned source can consume. When the source closes, the queue is
@@ -83,11 +87,10 @@ impl Broker {
     /// [`broadcast`](Self::broadcast).
     pub async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         check_name("claim", queue)?;
-        let backend = self.backend("claim")?;
         // RabbitMQ lets a connection consume its own queue again while the first source is paused.
         if self.0.sources.contains(queue) {
             return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_context("queue", queue));
         }
-        self.0.sources.add(backend.claim(queue).await?)
+        self.0.sources.add(self.call("claim", |backend| backend.claim(queue)).await?)
     }
 }

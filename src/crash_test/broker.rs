@@ -14,8 +14,7 @@ use super::gates::{Stop, pass, stop_if_crashed};
 use super::plan::Fault;
 use super::world::{InstanceId, State, World};
 use crate::clock::{Clock, after};
-use crate::drivers::contract::driver::AsDriver;
-use crate::engine::{Action, Driver, Engine};
+use crate::engine::{Action, Driver, Engine, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::memory::{Interceptor, MemoryDriver};
 use crate::message::Message;
@@ -101,7 +100,7 @@ impl World {
 pub(super) struct Interception;
 
 impl Interceptor for Interception {
-    fn source(&self, driver: AsDriver<MemoryDriver>, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource> {
+    fn source(&self, driver: MemoryDriver, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource> {
         let Some(world) = World::current() else { return Arc::new(Engine::new(driver, clock)) };
         let (queue, instance) = (driver.queue_name().to_owned(), world.lock().current.instance);
         world.lock().consumed.insert(queue.clone());
@@ -261,14 +260,14 @@ impl Link {
 }
 
 impl<D: Driver<Token = u64>> Injector<D> for Link {
-    async fn fetch(&self, driver: &D, max: usize, bytes: usize) -> Result<Vec<(Message, u64)>> {
+    async fn fetch(&self, driver: &D, request: Fetch) -> Result<Vec<(Message, u64)>> {
         stop_if_crashed(&self.world, self.instance).await;
-        let handed = self.fetch_handed(max);
+        let handed = self.fetch_handed(request.max);
         if !handed.is_empty() || self.instance.is_second {
             return Ok(handed);
         }
         loop {
-            let mut fetched = driver.fetch_within(max, bytes).await?;
+            let mut fetched = driver.fetch(request).await?;
             let late = self.admit(&mut fetched);
             if late.is_empty() {
                 return Ok(fetched);

@@ -1,11 +1,9 @@
 //! A driver that passes the calls to another one through an injector of faults.
 
-use std::time::Duration;
-
-use crate::engine::{Action, Driver};
+use crate::engine::{Action, Driver, Fetch, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::{Capabilities, Destination, KeyFacts, Settlement};
+use crate::source::{Destination, Settlement};
 
 /// Makes the calls of a driver, and may change, delay or fail them. The methods stand for those of [`Driver`].
 #[allow(missing_docs, clippy::missing_errors_doc)]
@@ -13,8 +11,7 @@ pub trait Injector<D: Driver>: Send + Sync + 'static {
     fn fetch(
         &self,
         driver: &D,
-        max: usize,
-        bytes: usize,
+        request: Fetch,
     ) -> impl Future<Output = Result<Vec<(Message, D::Token)>>> + Send;
 
     fn settle(
@@ -27,12 +24,8 @@ pub trait Injector<D: Driver>: Send + Sync + 'static {
         driver.wait()
     }
 
-    fn largest_fetch(&self, driver: &D) -> usize {
-        driver.largest_fetch()
-    }
-
-    fn concurrent_fetches(&self, driver: &D, needs_order: bool) -> usize {
-        driver.concurrent_fetches(needs_order)
+    fn facts(&self, driver: &D) -> SourceFacts {
+        driver.facts()
     }
 
     /// Notes that the program has received a delivery.
@@ -63,28 +56,12 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
         self.driver.queue_name()
     }
 
-    fn system(&self) -> &'static str {
-        self.driver.system()
+    fn facts(&self) -> SourceFacts {
+        self.injector.facts(&self.driver)
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.driver.capabilities()
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, D::Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, D::Token)>> {
-        self.injector.fetch(&self.driver, max, bytes).await
-    }
-
-    fn largest_fetch(&self) -> usize {
-        self.injector.largest_fetch(&self.driver)
-    }
-
-    fn concurrent_fetches(&self, needs_order: bool) -> usize {
-        self.injector.concurrent_fetches(&self.driver, needs_order)
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, D::Token)>> {
+        self.injector.fetch(&self.driver, request).await
     }
 
     async fn settle(&self, batch: &[(D::Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -98,14 +75,6 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
 
     async fn wait(&self) {
         self.injector.wait(&self.driver).await;
-    }
-
-    fn poll_interval(&self) -> Duration {
-        self.driver.poll_interval()
-    }
-
-    fn key_facts(&self) -> KeyFacts {
-        self.driver.key_facts()
     }
 
     fn dead_letter_destination(&self, message: &Message) -> Destination {

@@ -43,9 +43,8 @@ use self::backend::Amqp10Backend;
 use self::connection::Server;
 use crate::broker::Broker;
 use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::backend::BuiltinBackend;
 use crate::error::Result;
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    Ok(Amqp10Backend::new(Server::start(endpoint).await?).into_broker())
+    Ok(Broker::new(Amqp10Backend::new(Server::start(endpoint).await?)))
 }

@@ -1,11 +1,8 @@
-//! The private traits that built-in drivers implement, and the facts about each broker.
+//! The shape of a built-in driver, and the facts about each broker.
 //!
-//! # The shape of a driver
-//!
-//! The public traits `Driver` and `Backend` are for other crates. They are released, so each new argument or fact would need
-//! a new method. Built-in drivers therefore implement the private `BuiltinDriver` and `BuiltinBackend`.
-//! Their methods take request values, and the facts about a broker are fields of one value. One adapter for each trait has
-//! the forwarders, and refuses the options that a broker lacks.
+//! Built-in drivers implement the same [`Driver`] and [`Backend`](crate::broker::Backend) as those of other crates. A new
+//! argument is a field of a request, and a new fact is a field of `SourceFacts` or `BrokerFacts`. What only built-in
+//! brokers can use is a private field, or a hidden method with a default.
 //!
 //! A driver has these files, if it has their jobs.
 //!
@@ -19,14 +16,31 @@
 //! | `checks` | finds out if a source can work |
 //! | `publisher` | publishes |
 //! | `browse` | lists queues, and counts and reads their messages |
-//! | `backend` | implements `BuiltinBackend` |
-//! | `driver` | implements `BuiltinDriver` |
+//! | `backend` | implements `Backend` |
+//! | `driver` | implements `Driver` |
 //!
-//! The results of `checks` can become wrong while a source is open. If a driver implements `look`, the engine calls it when
-//! the source opens, after a reconnect, after an error from the broker, and once a minute. `engine/looks.rs` has that
-//! schedule. A look that fails, or finds messages that the source cannot get, sets a `Blockage`. Consumers watch it, and
-//! report a stall.
+//! The results of `checks` can become wrong while a source is open. So a driver repeats them in [`Driver::look`].
 
-pub(crate) mod backend;
-pub(crate) mod driver;
 pub(crate) mod facts;
+
+use std::sync::Arc;
+
+use crate::clock::SystemClock;
+use crate::engine::{Driver, Engine};
+use crate::error::Result;
+use crate::source::MessageSource;
+
+/// Lets a driver look for the first time, and returns its source.
+#[cfg_attr(
+    not(any(
+        feature = "_socket",
+        feature = "kafka",
+        feature = "postgres",
+        feature = "sqs",
+        feature = "sqlite"
+    )),
+    allow(dead_code)
+)]
+pub(crate) async fn open_source(driver: impl Driver) -> Result<Arc<dyn MessageSource>> {
+    Ok(Arc::new(Engine::open(driver, Arc::new(SystemClock)).await?))
+}

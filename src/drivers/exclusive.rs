@@ -33,8 +33,7 @@ use uuid::Uuid;
 use self::driver::ExclusiveDriver;
 use self::heartbeat::Heartbeat;
 use crate::clock::{Clock, after, within};
-use crate::drivers::contract::driver::{AsDriver, BuiltinDriver};
-use crate::engine::Engine;
+use crate::engine::{Driver, Engine};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::MessageSource;
@@ -220,14 +219,14 @@ impl<R: Registry> Owner<R> {
         &self.ownership
     }
 
-    /// Opens the source. `driver` is the ordinary driver for the queue, whose own `open` is not called.
+    /// Opens the source. `driver` is the ordinary driver for the queue.
     ///
     /// After a loss, the queue is created again under the same name. So `driver` must recover from a deleted queue, and
     /// must not create that queue itself.
-    pub(crate) async fn open<D: BuiltinDriver>(self, driver: D) -> Result<Arc<dyn MessageSource>> {
+    pub(crate) async fn open<D: Driver>(self, driver: D) -> Result<Arc<dyn MessageSource>> {
         let heartbeat = Arc::clone(&self.heartbeat);
         let clock = Arc::clone(&heartbeat.owners.clock);
-        match Engine::open(AsDriver(ExclusiveDriver::new(self, driver)), clock).await {
+        match Engine::open(ExclusiveDriver::new(self, driver), clock).await {
             Ok(engine) => Ok(Arc::new(engine)),
             Err(error) => {
                 // The caller may try again at once.

@@ -37,8 +37,7 @@ use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, until};
 use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend};
-use crate::drivers::contract::driver::AsDriver;
+use crate::drivers::contract::facts::BrokerKind;
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -54,16 +53,16 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     let like = endpoint.url.take("like");
     endpoint.url.refuse_unknown("Settings")?;
     let Some(like) = like else { return Ok(MemoryBroker::new().broker()) };
-    let facts = find_facts(&like)?;
-    endpoint.retention.check_broker(Some(facts.feature))?;
-    let facts = BrokerFacts { lease: facts.lease.map(|usual| endpoint.lease.unwrap_or(usual)), ..facts };
-    Ok(MemoryBroker::create(Arc::new(RuntimeClock::new()), facts).broker())
+    let kind = find_kind(&like)?;
+    endpoint.retention.check_broker(Some(kind.feature))?;
+    let kind = BrokerKind { lease: kind.lease.map(|usual| endpoint.lease.unwrap_or(usual)), ..kind };
+    Ok(MemoryBroker::create(Arc::new(RuntimeClock::new()), kind).broker())
 }
 
-/// Returns the facts for the name, the scheme or the URL of a broker. The error lacks the text, which can have a password.
-fn find_facts(broker: &str) -> Result<BrokerFacts> {
+/// Returns the kind for the name, the scheme or the URL of a broker. The error lacks the text, which can have a password.
+fn find_kind(broker: &str) -> Result<BrokerKind> {
     let name = broker.split_once(':').map_or(broker, |(scheme, _)| scheme);
-    BrokerFacts::named(&name.trim().to_ascii_lowercase()).ok_or_else(|| {
+    BrokerKind::named(&name.trim().to_ascii_lowercase()).ok_or_else(|| {
         invalid(
             "`like` names an unknown broker; use `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, \
              `bullmq` or `sqs`",
@@ -77,8 +76,8 @@ pub struct MemoryBroker(Arc<Shared>);
 
 struct Shared {
     clock: Arc<dyn Clock>,
-    /// The facts of the imitated broker, or those of the memory broker itself.
-    facts: BrokerFacts,
+    /// The imitated broker, or the memory broker itself.
+    kind: BrokerKind,
     store: Mutex<Store>,
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
@@ -89,7 +88,7 @@ struct Shared {
 
 impl Shared {
     fn is_imitation(&self) -> bool {
-        self.facts.system != BrokerFacts::MEMORY.system
+        self.kind.feature != BrokerKind::MEMORY.feature
     }
 
     fn lock(&self) -> MutexGuard<'_, Store> {
@@ -106,14 +105,14 @@ impl MemoryBroker {
 
     /// Creates a broker whose delays and leases follow `clock`.
     pub fn with_clock(clock: impl Clock) -> Self {
-        Self::create(Arc::new(clock), BrokerFacts::MEMORY)
+        Self::create(Arc::new(clock), BrokerKind::MEMORY)
     }
 
-    fn create(clock: Arc<dyn Clock>, facts: BrokerFacts) -> Self {
+    fn create(clock: Arc<dyn Clock>, kind: BrokerKind) -> Self {
         Self(Arc::new(Shared {
             clock,
-            store: Mutex::new(Store::new(&facts)),
-            facts,
+            store: Mutex::new(Store::new(&kind)),
+            kind,
             changed: Notify::new(),
             is_watched: AtomicBool::new(false),
             #[cfg(feature = "crash-test")]
@@ -122,7 +121,7 @@ impl MemoryBroker {
     }
 
     fn open(&self, driver: MemoryDriver) -> Arc<dyn MessageSource> {
-        let (driver, clock) = (AsDriver(driver), Arc::clone(&self.0.clock));
+        let clock = Arc::clone(&self.0.clock);
         #[cfg(feature = "crash-test")]
         if let Some(interceptor) = self.0.interceptor.get() {
             return interceptor.source(driver, clock);
@@ -172,13 +171,12 @@ impl MemoryBroker {
                  right after `new` or `with_clock`";
             return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
         }
-        Ok(Self::create(Arc::clone(&self.0.clock), find_facts(broker)?))
+        Ok(Self::create(Arc::clone(&self.0.clock), find_kind(broker)?))
     }
 
     /// Returns a connection, for code that works with any broker.
     pub fn broker(&self) -> Broker {
-        Connection::new(self.clone())
-            .into_broker_with(BrokerFacts { system: BrokerFacts::MEMORY.system, ..self.0.facts })
+        Broker::new(Connection::new(self.clone()))
     }
 
     /// Returns a queue. Creates it and its dead-letter queue if necessary.
@@ -212,7 +210,7 @@ impl MemoryQueue {
     /// Opens a source.
     pub fn source(&self) -> Arc<dyn MessageSource> {
         let source = Arc::new(Engine::new(
-            AsDriver(MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)),
+            MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name),
             Arc::clone(&self.shared.clock),
         ));
         let queue = self.clone();
@@ -225,7 +223,7 @@ impl MemoryQueue {
     /// For [`history`](Self::history) and [`in_flight`](Self::in_flight), the wrapper must forward
     /// [`note_settlement`](Driver::note_settlement) and [`set_in_use`](Driver::set_in_use).
     pub fn driver(&self) -> impl Driver<Token = u64> {
-        AsDriver(MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name))
+        MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)
     }
 
     /// Adds a message, even if [`fail_next`](Self::fail_next) makes publishing fail.

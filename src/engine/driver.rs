@@ -1,10 +1,12 @@
-use std::future::Future;
+//! The contract between the engine and the code that fetches and settles on one kind of broker.
+
 use std::time::{Duration, Instant};
 
-use super::looks::Lookout;
-use crate::error::{Error, Result};
+use super::facts::SourceFacts;
+use super::looks::{Findings, Look};
+use crate::error::Result;
 use crate::message::Message;
-use crate::source::{Capabilities, Destination, KeyFacts, Prefetch, RetryLimits, Settlement};
+use crate::source::{Destination, Prefetch, Settlement};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -13,14 +15,17 @@ pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
 /// messages would return only when their lease or connection ends.
 pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
 
-/// Fetches and settles the messages of one queue, in batches. The contract for a new broker.
+/// Fetches and settles the messages of one queue, in batches. Each built-in broker implements it, and so does
+/// [a new one](crate::guide::writing_a_driver).
+///
+/// **This contract may change in any minor release**, such as from 0.2 to 0.3.
 ///
 /// [`Engine`](super::Engine) prefetches messages and repeats failed calls. All that the protocol needs is left to the driver,
 /// such as a buffer for pushed messages, or a timer for heartbeats. Connect when a method is called, and again after a lost
 /// connection. Return the [`ErrorKind`](crate::ErrorKind) that describes each error.
 ///
 /// If a whole call fails with `Disconnected`, the engine repeats it once, and `settle` for about 5 s. So an action can
-/// arrive again after it succeeded. [`is_worth_repeating`](Self::is_worth_repeating) covers other errors, and those of
+/// arrive again after it succeeded. [`SourceFacts::is_worth_repeating`] covers other errors, and those of
 /// single actions.
 pub trait Driver: Send + Sync + 'static {
     /// Identifies one delivery to the broker. The next delivery of the same message has another token.
@@ -29,57 +34,24 @@ pub trait Driver: Send + Sync + 'static {
     /// Returns the name of the queue.
     fn queue_name(&self) -> &str;
 
-    /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`.
-    fn system(&self) -> &'static str;
+    /// Returns the facts about the queue and its broker. The engine asks again for each fetch, so this must be cheap, and
+    /// must not block.
+    fn facts(&self) -> SourceFacts;
 
-    /// Returns the abilities of the broker. Must not block.
-    ///
-    /// The engine reads the length of the [lease](Capabilities::lease) again after each fetch, so it can follow a setting of
-    /// the broker. All else must stay the same.
-    fn capabilities(&self) -> Capabilities;
-
-    /// Takes up to `max` messages that are available now, oldest first.
+    /// Takes up to [`max`](Fetch::max) messages that are available now, oldest first.
     ///
     /// Returns an empty list at once if there are none. If the broker can wait only by taking messages, as with the
     /// long polling of SQS, wait here for at most 3 s, because closing a source waits for this call.
     ///
     /// If a call takes longer than 10 s, the engine starts another one. It requeues the messages of the slow one when
     /// they arrive.
-    fn fetch(&self, max: usize) -> impl Future<Output = Result<Vec<(Message, Self::Token)>>> + Send;
-
-    /// Fetches like [`fetch`](Self::fetch), and stops after the message with which the batch reaches about `bytes`.
-    ///
-    /// The default ignores `bytes`. The engine adapts `max` to the sizes that it has seen, so the first large messages
-    /// after many small ones can exceed the [limit](Prefetch::bytes).
-    fn fetch_within(
-        &self,
-        max: usize,
-        bytes: usize,
-    ) -> impl Future<Output = Result<Vec<(Message, Self::Token)>>> + Send {
-        let _ = bytes;
-        self.fetch(max)
-    }
-
-    /// Returns the number of messages that one fetch can take, if the broker limits it.
-    fn largest_fetch(&self) -> usize {
-        usize::MAX
-    }
-
-    /// Returns the number of fetches that may run at once. Default: 1.
-    ///
-    /// The engine adds fetches while each returns the [largest](Self::largest_fetch) number of messages. Their replies
-    /// arrive in any order. `needs_order` is true while the source has never had two callers of `receive` at once, as
-    /// with one worker or with keys. Then return 1, unless the broker itself holds back the later messages of a group.
-    fn concurrent_fetches(&self, needs_order: bool) -> usize {
-        let _ = needs_order;
-        1
-    }
+    fn fetch(&self, request: Fetch) -> impl Future<Output = Result<Vec<(Message, Self::Token)>>> + Send;
 
     /// Carries out all actions and returns one result for each, in order. There can be thousands, so split the batch if
     /// the broker limits a request.
     ///
     /// If the broker has already returned the message to the queue, an action must change nothing and return `Stale`.
-    /// If the broker cannot check that, return a lease in [`capabilities`](Self::capabilities). The engine then returns
+    /// If the broker cannot check that, declare a lease in the [facts](SourceFacts::capabilities). The engine then returns
     /// `Stale` itself when the lease has ended.
     ///
     /// Return an error for the whole batch only if its outcome is unknown. After 10 s, the engine drops the call, and
@@ -100,31 +72,25 @@ pub trait Driver: Send + Sync + 'static {
         let _ = (token, attempt, settlement);
     }
 
-    /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
-    /// then repeats the failed actions for about 5 s. Default: false.
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        let _ = error;
-        false
-    }
-
     /// Waits until a fetch may find something. Takes no message, and must be cancel safe.
     ///
-    /// The default never returns, so that the engine polls.
+    /// The default never returns, so that the engine [polls](SourceFacts::poll_interval).
     fn wait(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Returns the longest time between two fetches from an empty queue. Default: 100 ms.
-    fn poll_interval(&self) -> Duration {
-        Duration::from_millis(100)
-    }
+    /// Asks a fetch that waits on the server to return early, because a release or a close is waiting for it. Must not block.
+    fn interrupt_fetch(&self) {}
 
-    /// Returns how far ahead the engine fetches: it buffers as many messages as were received in this time. Default:
-    /// 100 ms.
+    /// Reads all that can change while a source is open: permissions, settings, and the state of the server. The driver
+    /// adapts to it, and returns its warnings, or an error if the source cannot work. Must be cancel safe.
     ///
-    /// Choose a time that is longer than a fetch. Otherwise, a fast consumer waits for the broker.
-    fn prefetch_time(&self) -> Duration {
-        Duration::from_millis(100)
+    /// If [`SourceFacts::looks`] is true, the engine calls it in [`Engine::open`](super::Engine::open), after a reconnect,
+    /// after an error from the broker, and once a minute. A source that is released or has never received does not look.
+    /// After an error or a [blockage](Findings::block), an idle consumer reports a stall.
+    fn look(&self, request: Look) -> impl Future<Output = Result<Findings>> + Send {
+        let _ = request;
+        async { Ok(Findings::default()) }
     }
 
     /// Returns true if the connection of this delivery is lost, so that the broker delivers the message again. Must not
@@ -136,8 +102,8 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
-    /// Notes that the program begins or interrupts its work on a delivery. [Partitioned](Capabilities::partitioned)
-    /// brokers need it, to wait for that work before a partition moves. Must not block.
+    /// Notes that the program begins or interrupts its work on a delivery. Must not block.
+    /// [Partitioned](crate::source::Capabilities::partitioned) brokers need it, to wait for that work before a partition moves.
     ///
     /// A fetched delivery is not in use. Return false if the work must not begin, because the partition is moving. The
     /// engine may then forget the delivery without a settlement. Default: true.
@@ -149,18 +115,11 @@ pub trait Driver: Send + Sync + 'static {
     /// Sets how many unsettled messages the broker may push. Only brokers that push need it.
     ///
     /// The engine calls it before each fetch, when the limit falls, and every 10 s while messages are in flight. With
-    /// 0, stop the deliveries, and requeue messages that were pushed but not fetched, here or in
+    /// a count of 0, stop the deliveries, and requeue messages that were pushed but not fetched, here or in
     /// [`flush`](Self::flush).
-    fn prefetch(&self, count: usize) -> impl Future<Output = Result<()>> + Send {
-        let _ = count;
+    fn prefetch(&self, credit: Credit) -> impl Future<Output = Result<()>> + Send {
+        let _ = credit;
         async { Ok(()) }
-    }
-
-    /// Sets the count like [`prefetch`](Self::prefetch), with `limits` for a driver that buffers messages itself, or
-    /// lets the broker push more than `count`. The default ignores them.
-    fn prefetch_within(&self, count: usize, limits: Prefetch) -> impl Future<Output = Result<()>> + Send {
-        let _ = limits;
-        self.prefetch(count)
     }
 
     /// Waits until the broker has all settlements, so that a crash cannot undo them. Only drivers need it whose
@@ -179,29 +138,11 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Asks a fetch that waits on the server to return early, because a release or a close is waiting for it.
-    #[doc(hidden)]
-    fn interrupt_fetch(&self) {}
+    // The other methods serve single built-in brokers.
 
     /// Notes that a loop has dropped a delivery. If a requeue follows, a built-in driver stores the mark of this copy.
     #[doc(hidden)]
     fn note_drop(&self, _token: &Self::Token, _marked: &Message) {}
-
-    /// Returns true if the queue has a single active consumer, and so promises an order.
-    #[doc(hidden)]
-    fn has_single_consumer(&self) -> bool {
-        false
-    }
-
-    #[doc(hidden)]
-    fn key_facts(&self) -> KeyFacts {
-        KeyFacts::default()
-    }
-
-    #[doc(hidden)]
-    fn retry_limits(&self) -> RetryLimits {
-        RetryLimits::default()
-    }
 
     /// Returns the place to which [`Action::DeadLetter`] has just moved this message. Must not block.
     #[doc(hidden)]
@@ -213,22 +154,47 @@ pub trait Driver: Send + Sync + 'static {
     #[doc(hidden)]
     fn watch_crashes(&self) {}
 
-    /// Returns the number of connections that the broker has lost so far.
-    #[doc(hidden)]
-    fn lost_connections(&self) -> u64 {
-        0
-    }
-
     /// Returns true if a lease that was to last until `end` still holds, because no process could have taken its message.
     #[doc(hidden)]
     fn prolongs_lease(&self, _end: Instant) -> bool {
         false
     }
+}
 
-    #[doc(hidden)]
-    fn lookout(&self) -> Option<Lookout<'_>> {
-        None
+/// The limits of a [fetch](Driver::fetch).
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Fetch {
+    /// The highest number of messages.
+    pub max: usize,
+    /// The total size at which the fetch should stop, after the message that reaches it.
+    ///
+    /// A driver may ignore it. The engine adapts `max` to the sizes that it has seen, so only the first large messages after
+    /// many small ones then exceed the [limit](Prefetch::bytes).
+    pub bytes: usize,
+}
+
+impl Fetch {
+    /// Returns a request for up to `max` messages of any size.
+    pub fn new(max: usize) -> Self {
+        Self { max, bytes: usize::MAX }
     }
+
+    /// Returns the limits that remain after `count` messages with a total size of `bytes`.
+    #[cfg(feature = "redis")]
+    pub(crate) fn minus(self, count: usize, bytes: usize) -> Self {
+        Self { max: self.max.saturating_sub(count), bytes: self.bytes.saturating_sub(bytes) }
+    }
+}
+
+/// The argument of [`Driver::prefetch`].
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Credit {
+    /// The number of unsettled messages that the broker may push.
+    pub count: usize,
+    /// The limits of the source, for a driver that buffers messages itself, or lets the broker push more than `count`.
+    pub limits: Prefetch,
 }
 
 /// An operation on one delivery.

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 
 use super::buffer::Claim;
-use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
+use super::driver::{Action, CALL_LIMIT, Credit, Driver, Fetch, LATE_LIMIT};
+use super::facts::SourceFacts;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
@@ -80,7 +81,7 @@ impl<D: Driver> Shared<D> {
             // Otherwise, fetches that are ready at once would call each other without end.
             tokio::task::yield_now().await;
             let leased_at = self.clock.now();
-            let mut fetch = pin!(self.call("receive", || self.driver.fetch_within(max, bytes)));
+            let mut fetch = pin!(self.call("receive", || self.driver.fetch(Fetch { max, bytes })));
             let fetched = within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await;
             let is_late = fetched.is_none();
             let fetched = fetched.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, "receive")));
@@ -161,11 +162,11 @@ impl<D: Driver> Shared<D> {
         limits: Prefetch,
         deadline: Instant,
     ) -> Result<Vec<(Message, D::Token)>> {
-        self.driver.prefetch_within(plan.window(), limits).await?;
+        self.driver.prefetch(Credit { count: plan.window(), limits }).await?;
         match plan {
             // The next fetch may have begun, and its messages would overtake those of this one.
             Plan::Fetch { .. } if self.clock.now() > deadline => Ok(Vec::new()),
-            Plan::Fetch { max, bytes, .. } => self.driver.fetch_within(max, bytes).await,
+            Plan::Fetch { max, bytes, .. } => self.driver.fetch(Fetch { max, bytes }).await,
             Plan::SetWindow(_) | Plan::StopDeliveries => Ok(Vec::new()),
         }
     }
@@ -186,7 +187,7 @@ impl<D: Driver> Shared<D> {
                 biased;
                 () = interrupted => {}
                 () = self.wait_for_driver() => {}
-                () = self.clock.sleep(self.driver.poll_interval()) => {}
+                () = self.clock.sleep(self.driver.facts().poll_interval) => {}
             }
         }
     }
@@ -260,15 +261,15 @@ impl<D: Driver> Shared<D> {
         self.capabilities.lease.is_none()
             && !self.capabilities.partitioned
             && !state.budget.limits.ordered
-            && !self.driver.has_single_consumer()
+            && !self.driver.facts().has_single_consumer
     }
 
     fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         state.recovery.succeed(Call::Fetch);
         self.follow_lease(state);
-        let lost_connections = self.driver.lost_connections();
+        let SourceFacts { lost_connections, looks, .. } = self.driver.facts();
         state.crashes.note_lost_connections(lost_connections, self.clock.now());
-        if self.driver.lookout().is_some() {
+        if looks {
             state.looks.reached(lost_connections);
             self.plan_look(state);
         }

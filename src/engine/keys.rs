@@ -12,7 +12,7 @@ use crate::source::{Nack, Receipt};
 impl<D: Driver> Shared<D> {
     /// Follows what a fetch has shown about the keys.
     pub(super) fn follow_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
-        let facts = self.driver.key_facts();
+        let facts = self.driver.facts().keys;
         let is_blocked = facts.has_waiting && fetched.is_empty();
         if replace(&mut state.keys.was_blocked, is_blocked) != is_blocked {
             self.keys.are_blocking.send_replace(is_blocked);
@@ -36,7 +36,7 @@ impl<D: Driver> Shared<D> {
     /// Warns once if the program itself sends a message to the end of a keyed queue. A consumer or a stream retries in place.
     pub(super) fn check_place(&self, receipt: &Receipt, nack: &Nack) {
         let loses_place = matches!(nack, Nack::Retry { .. } | Nack::RequeueAfter { .. })
-            && self.driver.key_facts().is_left_to_consumer;
+            && self.driver.facts().keys.is_left_to_consumer;
         let is_first = || {
             self.with(|state| {
                 !state.crashes.is_wanted

@@ -16,9 +16,12 @@ const OPERATION: &str = "check queue";
 impl<D: Driver> Shared<D> {
     /// Looks while the source opens.
     pub(super) async fn look_first(self: &Arc<Self>) -> Result<()> {
-        let Some(lookout) = self.driver.lookout() else { return Ok(()) };
-        self.with(|state| state.looks.begin(self.driver.lost_connections()));
-        let findings = lookout.0.look(Look { operation: "open", is_first: true }).await?;
+        let facts = self.driver.facts();
+        if !facts.looks {
+            return Ok(());
+        }
+        self.with(|state| state.looks.begin(facts.lost_connections));
+        let findings = self.driver.look(Look { operation: "open", is_first: true }).await?;
         self.with(|state| {
             self.follow_lease(state);
             self.adopt(state, findings);
@@ -28,15 +31,15 @@ impl<D: Driver> Shared<D> {
 
     /// Starts the look that is due.
     pub(super) fn start_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if self.driver.lookout().is_some() {
-            state.looks.begin(self.driver.lost_connections());
+        let facts = self.driver.facts();
+        if facts.looks {
+            state.looks.begin(facts.lost_connections);
             state.spawn(Arc::clone(self).look());
         }
     }
 
     async fn look(self: Arc<Self>) {
-        let Some(lookout) = self.driver.lookout() else { return };
-        let look = self.call(OPERATION, || lookout.0.look(Look { operation: OPERATION, is_first: false }));
+        let look = self.call(OPERATION, || self.driver.look(Look { operation: OPERATION, is_first: false }));
         let look = self.closing.run_until_cancelled(within(&*self.clock, CALL_LIMIT, look));
         let Some(found) = look.await else { return };
         self.with(|state| {
@@ -95,7 +98,7 @@ impl<D: Driver> Shared<D> {
         state.looks.end(self.clock.now());
         state.looks.schedule(&findings);
         state.recovery.succeed(Call::Look);
-        state.pace.set_horizon(self.driver.prefetch_time());
+        state.pace.set_horizon(self.driver.facts().prefetch_time);
         let (queue, (new, ended)) = (self.driver.queue_name(), state.looks.compare(findings));
         for text in new {
             tracing::warn!(target: LOG, queue, "{}", Escaped(&text));

@@ -3,10 +3,7 @@
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-
 use crate::clock::after;
-use crate::error::Result;
 
 /// The time between two looks while nothing happens.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -14,31 +11,19 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two looks, however many calls fail.
 const GAP: Duration = Duration::from_secs(5);
 
-/// A driver that can read again what it learned when its source opened.
-///
-/// The engine looks after a reconnect, after an error from the broker, and once a minute. A source that is released or
-/// has never received does not look.
-pub(crate) trait Looking: Sync {
-    fn look(&self, request: Look) -> BoxFuture<'_, Result<Findings>>;
-}
-
-/// Leads from a built-in [`Driver`](super::Driver) to its private methods. Other crates cannot name it.
-#[allow(missing_debug_implementations, unnameable_types)]
-pub struct Lookout<'a>(pub(crate) &'a dyn Looking);
-
-/// A request to look.
-#[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
-pub(crate) struct Look {
+/// The argument of [`Driver::look`](super::Driver::look).
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Look {
     /// The operation for errors.
-    pub(crate) operation: &'static str,
+    pub operation: &'static str,
     /// True while the source opens. An error then reaches the caller. Later, it reaches the log and the health.
-    pub(crate) is_first: bool,
+    pub is_first: bool,
 }
 
-/// The warnings of one look. The engine logs each one when it appears, and not again while it lasts.
-#[derive(Default)]
-pub(crate) struct Findings {
+/// The warnings of one [look](super::Driver::look). The engine logs each one when it appears, and not again while it lasts.
+#[derive(Debug, Default)]
+pub struct Findings {
     warnings: Vec<(&'static str, String)>,
     pub(super) blockage: Option<String>,
     /// Asks for the next look in a few seconds, to confirm a suspicion or to see the end of a fault.
@@ -49,8 +34,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     /// Adds a warning. `subject` identifies it, because its text can contain a number that changes.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
-    pub(crate) fn warn(&mut self, subject: &'static str, text: impl Into<String>) {
+    pub fn warn(&mut self, subject: &'static str, text: impl Into<String>) {
         self.warnings.push((subject, text.into()));
     }
 
@@ -61,8 +45,7 @@ impl Findings {
     }
 
     /// Warns that messages wait which the source cannot get. An idle consumer then counts as stalled.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
-    pub(crate) fn block(&mut self, subject: &'static str, text: impl Into<String>) {
+    pub fn block(&mut self, subject: &'static str, text: impl Into<String>) {
         let text = self.blockage.insert(text.into()).clone();
         self.warn(subject, text);
     }

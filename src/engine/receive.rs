@@ -131,7 +131,7 @@ impl<D: Driver> Shared<D> {
         state.receivers.wanted += wanted;
         if state.receivers.count == 2 {
             state.receivers.have_overlapped = true;
-            state.parallel.allow(self.driver.concurrent_fetches(false));
+            state.parallel.allow(self.driver.facts().concurrent_fetches);
         }
         // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
         if state.buffer.in_flight() == 0 || state.budget.limits.ordered {

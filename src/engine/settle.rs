@@ -212,17 +212,21 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Returns the actions as the driver gets them: a dead letter to discard is only removed. The engine keeps the letter,
-    /// so that it can log the cause if the removal succeeds only later.
+    /// Returns the actions as the driver gets them: a dead letter to discard is only removed, and that of a subscriber names
+    /// its topic. The engine keeps the letter, so that it can log the cause if the removal succeeds only later.
     fn for_driver<'a>(&self, actions: &'a [(D::Token, Action)]) -> Cow<'a, [(D::Token, Action)]> {
-        if !self.discards() || !actions.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_))) {
+        let has_dead_letters = actions.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_)));
+        if !has_dead_letters || !(self.discards() || self.driver.facts().is_subscriber) {
             return Cow::Borrowed(actions);
         }
-        let discard = |(token, action): &(D::Token, Action)| match action {
-            Action::DeadLetter(_) => (token.clone(), Action::Remove),
-            other => (token.clone(), other.clone()),
+        let convert = |(token, action): (D::Token, Action)| match action {
+            Action::DeadLetter(_) if self.discards() => (token, Action::Remove),
+            Action::DeadLetter(letter) => {
+                (token, Action::DeadLetter(letter.with_header(DeadLetter::TOPIC, self.driver.queue_name())))
+            }
+            other => (token, other),
         };
-        actions.iter().map(discard).collect()
+        actions.iter().cloned().map(convert).collect()
     }
 
     /// Logs the dead letters that the engine has moved by itself: unreadable messages, and those whose first move has
@@ -259,9 +263,8 @@ impl<D: Driver> Shared<D> {
             return vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()];
         };
         loop {
-            let is_open = |index: &usize| {
-                results[*index].as_ref().is_err_and(|error| self.driver.is_worth_repeating(error))
-            };
+            let is_open =
+                |index: &usize| results[*index].as_ref().is_err_and(|error| self.is_worth_repeating(error));
             let open: Vec<_> = (0..actions.len()).filter(is_open).collect();
             if open.is_empty() || calls >= MAX_BUSY_CALLS || time_left() <= PAUSES.delay(calls, 0) {
                 return results;
@@ -273,6 +276,10 @@ impl<D: Driver> Shared<D> {
                 results[index] = result;
             }
         }
+    }
+
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        (self.driver.facts().is_worth_repeating)(error)
     }
 
     /// Calls the driver until it has a connection. `calls` counts all calls for these actions.
@@ -334,7 +341,7 @@ impl<D: Driver> Shared<D> {
             let is_refused = error.kind() == ErrorKind::Refused;
             let may_repeat = self.capabilities.lease.is_some()
                 && !state.is_closing()
-                && (is_unreachable(&error) || self.driver.is_worth_repeating(&error));
+                && (is_unreachable(&error) || self.is_worth_repeating(&error));
             match action {
                 Action::DeadLetter(letter) if !self.discards() => {
                     self.record(state, Call::DeadLetter, &error);

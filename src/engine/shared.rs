@@ -103,14 +103,15 @@ impl<D: Driver> DerefMut for Locked<'_, D> {
 
 impl<D: Driver> Shared<D> {
     pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let parallel = Parallel::new(driver.largest_fetch(), driver.concurrent_fetches(true));
-        let capabilities = driver.capabilities();
+        let facts = driver.facts();
+        let fetches = if facts.fetches_keep_order { facts.concurrent_fetches } else { 1 };
+        let (parallel, capabilities) = (Parallel::new(facts.largest_fetch, fetches), facts.capabilities);
         // The attempts of a dead letter are in its record.
         let is_requeue_free = capabilities.exact_attempts || is_dead_letter_queue(driver.queue_name());
         let allowance = (!is_requeue_free).then(Allowance::default);
         let mut state =
-            State::new(driver.prefetch_time(), parallel, allowance, driver.lost_connections(), clock.now());
-        state.budget.limits.ordered = driver.key_facts().is_left_to_consumer;
+            State::new(facts.prefetch_time, parallel, allowance, facts.lost_connections, clock.now());
+        state.budget.limits.ordered = facts.keys.is_left_to_consumer;
         Arc::new_cyclic(|this| Self {
             capabilities,
             lease: LeaseLength::new(capabilities.lease),

@@ -54,7 +54,7 @@ impl<D: Driver> Shared<D> {
 
     /// Adopts the length of the lease that the driver reports. It also applies to the messages that are already here.
     pub(super) fn follow_lease(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        let reported = self.driver.capabilities().lease;
+        let reported = self.driver.facts().capabilities.lease;
         let Some(length) = reported.filter(|length| self.lease.differs_from(*length)) else { return };
         // A longer lease does not bring back a delivery whose lease has ended.
         state.buffer.forget_lost(self.ownership());
@@ -78,7 +78,7 @@ impl<D: Driver> Shared<D> {
 
     fn next_look(&self, state: &Locked<'_, D>) -> Option<Instant> {
         let due = state.looks.due(state.buffer.len() > 0);
-        due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.lookout().is_some())
+        due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.facts().looks)
     }
 
     pub(super) fn patience(&self) -> Duration {

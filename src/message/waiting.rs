@@ -19,7 +19,10 @@ impl Message {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.ready_at?.get()))
     }
 
-    pub(crate) fn with_ready_at(self, time: Option<SystemTime>) -> Self {
+    /// Sets the time of the publish, or the end of the last delay. For authors of a driver: a
+    /// [list](crate::live::WaitingMessage::due_at) of delayed messages shows it.
+    #[must_use]
+    pub fn with_ready_at(self, time: Option<SystemTime>) -> Self {
         let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         self.with_ready_at_millis(since_epoch.and_then(|time| time.as_millis().try_into().ok()))
     }

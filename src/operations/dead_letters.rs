@@ -295,7 +295,8 @@ impl DeadLetters {
 
     pub(super) async fn find(&self) -> Result<Location> {
         self.options.check(&self.queue)?;
-        let queue = self.broker.backend("find queue")?.dead_letter_queue(&self.queue, &self.options).await?;
+        let view = self.broker.view(&self.queue, &self.options)?;
+        let queue = self.broker.call("find queue", |backend| backend.dead_letter_queue(view)).await?;
         let options =
             SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
         Ok(Location { may_be_shared: queue != dead_letter_queue(&self.queue), queue, options })

@@ -32,7 +32,7 @@ use std::time::SystemTime;
 pub use plan::Plan;
 
 use super::conditions::Conditions;
-use crate::broker::{Broker, Key, Part, RetryPlace, Visitor};
+use crate::broker::{Broker, Key, Part, Reach, RetryPlace, Visitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -213,8 +213,10 @@ impl WaitingMessages {
                     if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 };
                 let is_named = part == Part::Ready && !self.conditions.ids.is_empty();
-                let visitor = Visitor::new(if is_named { Part::Named } else { part }, limit, &mut judge);
-                self.broker.backend("list messages")?.scan(&self.queue, &self.options, visitor).await?;
+                let reach = if is_named { Reach::Named } else { Reach::Exact };
+                let visitor = Visitor::new(part, reach, limit, &mut judge);
+                let view = self.broker.view(&self.queue, &self.options)?;
+                self.broker.call("list messages", |backend| backend.scan(view, visitor)).await?;
                 if left == 0 {
                     break;
                 }

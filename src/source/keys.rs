@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use tokio::sync::watch;
 
-/// The keys of a queue, as the last fetch has found them. Other crates cannot name it.
+/// The keys of a queue, as the last fetch has found them. A driver reports them in its [facts](crate::engine::SourceFacts).
 #[derive(Debug, Clone, Copy, Default)]
-#[allow(unnameable_types)]
+#[non_exhaustive]
 pub struct KeyFacts {
     /// The limit that the broker itself enforces. `None` for a plain queue.
-    pub(crate) max_per_key: Option<u32>,
-    /// True if messages wait in the broker for their keys.
-    pub(crate) has_waiting: bool,
+    pub max_per_key: Option<u32>,
+    /// True if messages wait in the broker for their keys. A batch then does not wait for more messages.
+    pub has_waiting: bool,
     /// True for a keyed queue whose broker only delivers in order, as RabbitMQ and Kafka do. Its consumer or stream must run one
     /// message of a key at a time, and retry in place. This is known when the source opens, and does not change.
-    pub(crate) is_left_to_consumer: bool,
+    pub is_left_to_consumer: bool,
 }
 
 impl KeyFacts {

@@ -198,7 +198,7 @@ impl SourceOptions {
     }
 
     /// Returns the chosen dead-letter queue, or else `<queue>.dlq`. The result is `queue` for a dead-letter queue.
-    pub(crate) fn dead_letters_of(&self, queue: &str) -> String {
+    pub fn dead_letters_of(&self, queue: &str) -> String {
         self.dead_letter_queue.clone().unwrap_or_else(|| dead_letter_queue(queue))
     }
 

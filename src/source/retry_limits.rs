@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-/// The limits that a source knows of. Other crates cannot name it.
+/// The limits that a source knows of.
 #[derive(Debug, Clone, Copy, Default)]
-#[allow(unnameable_types)]
-pub struct RetryLimits {
+pub(crate) struct RetryLimits {
     /// The `maxReceiveCount` of an SQS redrive policy.
     pub(crate) max_receives: Option<u32>,
     /// The age at which the queue deletes its messages. Each message has its own `retention`, which can be shorter.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::Semaphore;
-use windlass::broker::{Backend, QueueStats};
-use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
+use windlass::broker::{Backend, BrokerFacts, Publish, QueueStats, View, Visitor};
+use windlass::{Broker, Error, ErrorKind, MessageSource, Result};
 
 /// Confirms one message for each permit, and refuses an empty one at once.
 struct Gated(Arc<Semaphore>);
@@ -18,19 +18,18 @@ fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T>> {
 }
 
 impl Backend for Gated {
-    fn system(&self) -> &'static str {
-        "gated"
+    fn facts(&self) -> BrokerFacts {
+        let mut facts = BrokerFacts::new("gated");
+        facts.needs_serial_publishing = |queue| queue == "serial";
+        facts
     }
-    fn publish<'a>(&'a self, _: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        if message.body().is_empty() {
+    fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        if request.message.body().is_empty() {
             return unsupported();
         }
         self.0.acquire().map(|permit| permit.unwrap().forget()).map(Ok).boxed()
     }
-    fn needs_serial_publishing(&self, queue: &str) -> bool {
-        queue == "serial"
-    }
-    fn source<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+    fn source<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         unsupported()
     }
     fn create_queue<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<()>> {
@@ -39,10 +38,10 @@ impl Backend for Gated {
     fn delete_queue<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<()>> {
         unsupported()
     }
-    fn stats<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+    fn stats<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
         unsupported()
     }
-    fn browse<'a>(&'a self, _: &'a str, _: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+    fn scan<'a>(&'a self, _: View<'a>, _: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
         unsupported()
     }
 }

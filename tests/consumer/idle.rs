@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{RetryPolicy, Status};
-use windlass::engine::Driver;
+use windlass::engine::{Driver, Fetch};
 use windlass::memory::{MemoryBroker, Operation};
 use windlass::source::{Delivery, Nack, Receipt};
 use windlass::{
@@ -147,7 +147,7 @@ async fn the_messages_of_a_fetch_whose_reply_was_lost_are_handled() {
         work.publish(10);
         // The broker leases the messages, and no process learns of them.
         let lost = work.queue.driver();
-        assert_eq!(lost.fetch(10).await.unwrap().len(), 10);
+        assert_eq!(lost.fetch(Fetch::new(10)).await.unwrap().len(), 10);
         let consumer = work.consumer(|_| Ok(())).stop_when_idle(secs(5)).start().unwrap();
         assert!(seconds_until_stop(&work.clock, &consumer).await.is_some(), "{like}");
         assert_eq!(work.queue.acked(), 10, "{like}");

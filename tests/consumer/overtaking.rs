@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use windlass::clock::{Clock, ControlledClock};
-use windlass::engine::{Action, Driver};
+use windlass::engine::{Action, Driver, Fetch, SourceFacts};
 use windlass::source::Capabilities;
 use windlass::{Message, Result};
 
@@ -49,17 +49,15 @@ impl<D: Driver<Token = u64>> Driver for Overtaking<D> {
         self.driver.queue_name()
     }
 
-    fn system(&self) -> &'static str {
-        "overtaking"
+    fn facts(&self) -> SourceFacts {
+        let capabilities =
+            Capabilities::new().with_retries_overtake(true).with_exact_attempts(self.deliveries.is_none());
+        SourceFacts::new("overtaking", capabilities)
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_retries_overtake(true).with_exact_attempts(self.deliveries.is_none())
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, u64)>> {
+    async fn fetch(&self, Fetch { max, .. }: Fetch) -> Result<Vec<(Message, u64)>> {
         let mut fetched: Vec<_> = std::iter::from_fn(|| self.due()).take(max).collect();
-        fetched.extend(self.driver.fetch(max - fetched.len()).await?);
+        fetched.extend(self.driver.fetch(Fetch::new(max - fetched.len())).await?);
         Ok(fetched.into_iter().map(|(message, token)| (self.count(message), token)).collect())
     }
 

@@ -1,13 +1,14 @@
 //! Sources and drivers of other crates that panic.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use windlass::clock::Clock;
 use windlass::codec::Raw;
 use windlass::consumer::ShutdownReport;
-use windlass::engine::{Action, Driver, Engine};
+use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
 use windlass::source::{Capabilities, Delivery, Health, Nack, Prefetch, Receipt};
 use windlass::{ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
@@ -80,35 +81,37 @@ impl MessageSource for Panicking<Arc<dyn MessageSource>> {
     }
 }
 
-impl<D: Driver> Driver for Panicking<D> {
+/// Its `facts` panics only right after a fetch, so that the panic hits a task of the engine.
+struct PanickingDriver<D> {
+    driver: Panicking<D>,
+    has_fetched: AtomicBool,
+}
+
+impl<D: Driver> Driver for PanickingDriver<D> {
     type Token = D::Token;
 
     fn queue_name(&self) -> &str {
-        self.0.queue_name()
+        self.driver.0.queue_name()
     }
 
-    fn system(&self) -> &'static str {
-        self.0.system()
+    fn facts(&self) -> SourceFacts {
+        if self.has_fetched.swap(false, Ordering::SeqCst) {
+            self.driver.inner("facts");
+        }
+        SourceFacts::new("panicking", Capabilities::new())
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, D::Token)>> {
-        self.0.fetch(max).await
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, D::Token)>> {
+        self.has_fetched.store(true, Ordering::SeqCst);
+        self.driver.0.fetch(request).await
     }
 
     async fn settle(&self, batch: &[(D::Token, Action)]) -> Result<Vec<Result<()>>> {
-        self.0.settle(batch).await
+        self.driver.0.settle(batch).await
     }
 
     fn wait(&self) -> impl Future<Output = ()> + Send {
-        self.inner("wait").wait()
-    }
-
-    fn poll_interval(&self) -> std::time::Duration {
-        self.inner("poll_interval").poll_interval()
+        self.driver.inner("wait").wait()
     }
 }
 
@@ -118,7 +121,11 @@ fn start(source: impl MessageSource) -> ConsumerHandle {
 }
 
 fn on_driver(bench: &Bench, method: &'static str) -> ConsumerHandle {
-    start(Engine::new(Panicking(bench.queue.driver(), method), Arc::new(bench.clock.clone())))
+    let driver = Panicking(bench.queue.driver(), method);
+    start(Engine::new(
+        PanickingDriver { driver, has_fetched: AtomicBool::new(false) },
+        Arc::new(bench.clock.clone()),
+    ))
 }
 
 /// Waits until the consumer ends by itself, and checks that its report and the log name the panic.
@@ -184,7 +191,7 @@ async fn a_driver_that_panics_while_it_waits_is_polled() {
 async fn a_task_of_the_source_that_dies_ends_the_consumer() {
     let (bench, logs) = (bench(0), Logs::default());
     let _guard = log_to(logs.clone());
-    expect_end(&bench, on_driver(&bench, "poll_interval"), &logs).await;
+    expect_end(&bench, on_driver(&bench, "facts"), &logs).await;
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use windlass::engine::{Action, Driver};
+use windlass::engine::{Action, Credit, Driver, Fetch, SourceFacts};
 use windlass::memory::MemoryQueue;
 use windlass::source::Capabilities;
 use windlass::{Error, ErrorKind, Message, Result};
@@ -37,11 +37,12 @@ pub(crate) fn none<A>() -> Hook<A> {
 
 pub(crate) fn hooked(queue: &MemoryQueue) -> Hooked<impl Driver<Token = u64>> {
     let driver = queue.driver();
+    let facts = driver.facts();
     Hooked {
-        capabilities: driver.capabilities(),
-        poll_interval: driver.poll_interval(),
-        prefetch_time: driver.prefetch_time(),
-        largest_fetch: driver.largest_fetch(),
+        capabilities: facts.capabilities,
+        poll_interval: facts.poll_interval,
+        prefetch_time: facts.prefetch_time,
+        largest_fetch: facts.largest_fetch,
         concurrent_fetches: 1,
         driver,
         fetch: none(),
@@ -68,16 +69,18 @@ impl<D: Driver<Token = u64>> Driver for Hooked<D> {
     fn queue_name(&self) -> &str {
         self.driver.queue_name()
     }
-    fn system(&self) -> &'static str {
-        "hooked"
+    fn facts(&self) -> SourceFacts {
+        let mut facts = SourceFacts::new("hooked", self.capabilities);
+        facts.poll_interval = self.poll_interval;
+        facts.prefetch_time = self.prefetch_time;
+        facts.largest_fetch = self.largest_fetch;
+        facts.concurrent_fetches = self.concurrent_fetches;
+        facts
     }
-    fn capabilities(&self) -> Capabilities {
-        self.capabilities
-    }
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, u64)>> {
-        (self.fetch)(max).await;
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, u64)>> {
+        (self.fetch)(request.max).await;
         self.connected()?;
-        let fetched = self.driver.fetch(max).await?;
+        let fetched = self.driver.fetch(Fetch::new(request.max)).await?;
         Ok(fetched.into_iter().map(|(message, token)| ((self.fetched)(message), token)).collect())
     }
     async fn settle(&self, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
@@ -92,22 +95,10 @@ impl<D: Driver<Token = u64>> Driver for Hooked<D> {
             pending::<()>().await;
         }
     }
-    fn poll_interval(&self) -> Duration {
-        self.poll_interval
-    }
-    fn prefetch_time(&self) -> Duration {
-        self.prefetch_time
-    }
-    fn largest_fetch(&self) -> usize {
-        self.largest_fetch
-    }
-    fn concurrent_fetches(&self, needs_order: bool) -> usize {
-        if needs_order { 1 } else { self.concurrent_fetches }
-    }
     fn is_lost(&self, token: &u64) -> bool {
         self.driver.is_lost(token)
     }
-    async fn prefetch(&self, count: usize) -> Result<()> {
+    async fn prefetch(&self, Credit { count, .. }: Credit) -> Result<()> {
         (self.prefetch)(count).await;
         if let Some(pushes) = &self.pushes {
             pushes.store(count, SeqCst);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use windlass::clock::ControlledClock;
 use windlass::codec::Raw;
-use windlass::engine::{Action, Driver, Engine};
+use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
 use windlass::source::Capabilities;
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
@@ -29,15 +29,11 @@ impl Driver for Edited {
         "work"
     }
 
-    fn system(&self) -> &'static str {
-        "test"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("test", Capabilities::new().with_lease(Some(self.0.lock().unwrap().lease)))
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.0.lock().unwrap().lease))
-    }
-
-    async fn fetch(&self, _: usize) -> Result<Vec<(Message, ())>> {
+    async fn fetch(&self, _: Fetch) -> Result<Vec<(Message, ())>> {
         Ok(Vec::from_iter(self.0.lock().unwrap().message.take().map(|message| (message, ()))))
     }
 

@@ -12,6 +12,7 @@ mod distance;
 mod faults;
 mod hooked;
 mod leases;
+mod looks;
 mod order;
 mod outages;
 mod own_source;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use windlass::clock::{Clock, ControlledClock};
-use windlass::engine::{Action, Driver, Engine};
+use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
-use windlass::source::{Capabilities, Health, Nack, Prefetch};
+use windlass::source::{Health, Nack, Prefetch};
 use windlass::{Error, ErrorKind, Message, MessageSource, Result};
 
 use crate::support::{Logs, log_to, receive};
@@ -139,24 +139,18 @@ impl<D: Driver> Driver for Throttled<D> {
         self.0.queue_name()
     }
 
-    fn system(&self) -> &'static str {
-        self.0.system()
+    fn facts(&self) -> SourceFacts {
+        let mut facts = SourceFacts::new("throttled", self.0.facts().capabilities);
+        facts.is_worth_repeating = |error| error.kind() == ErrorKind::Refused;
+        facts
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, D::Token)>> {
-        self.0.fetch(max).await
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, D::Token)>> {
+        self.0.fetch(request).await
     }
 
     async fn settle(&self, batch: &[(D::Token, Action)]) -> Result<Vec<Result<()>>> {
         self.0.settle(batch).await
-    }
-
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        error.kind() == ErrorKind::Refused
     }
 }
 

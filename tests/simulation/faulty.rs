@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use windlass::clock::{Clock, ControlledClock};
 use windlass::crash_test::__private::{Faulty, Injector, Random};
-use windlass::engine::{Action, Driver, Engine};
+use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
 use windlass::memory::MemoryQueue;
 use windlass::source::DeadLetter;
 use windlass::{Error, ErrorKind, Message, MessageSource, Result};
@@ -101,7 +101,7 @@ impl Failures {
 
     pub(crate) fn into_source(self) -> Arc<dyn MessageSource> {
         let (driver, clock) = (self.queue.driver(), Arc::new(self.clock.clone()));
-        let leased = driver.capabilities().lease.is_some();
+        let leased = driver.facts().capabilities.lease.is_some();
         Arc::new(Engine::new(Faulty::new(driver, Self { leased, ..self }), clock))
     }
 
@@ -178,8 +178,8 @@ impl Failures {
 }
 
 impl<D: Driver<Token = u64>> Injector<D> for Failures {
-    async fn fetch(&self, driver: &D, max: usize, _: usize) -> Result<Vec<(Message, u64)>> {
-        let fetched = self.with_fault(driver.fetch(max)).await?;
+    async fn fetch(&self, driver: &D, request: Fetch) -> Result<Vec<(Message, u64)>> {
+        let fetched = self.with_fault(driver.fetch(Fetch::new(request.max))).await?;
         let ids = fetched.iter().map(|(message, delivery)| (*delivery, message.id().to_owned()));
         self.ids.lock().unwrap().extend(ids);
         Ok(fetched)
@@ -208,11 +208,10 @@ impl<D: Driver<Token = u64>> Injector<D> for Failures {
         results
     }
 
-    fn largest_fetch(&self, _: &D) -> usize {
-        self.largest_fetch.unwrap_or(usize::MAX)
-    }
-
-    fn concurrent_fetches(&self, _: &D, needs_order: bool) -> usize {
-        if needs_order { 1 } else { 4 }
+    fn facts(&self, driver: &D) -> SourceFacts {
+        let mut facts = driver.facts();
+        facts.largest_fetch = self.largest_fetch.unwrap_or(usize::MAX);
+        facts.concurrent_fetches = 4;
+        facts
     }
 }

@@ -71,7 +71,8 @@ impl SharedLimit {
 
     async fn change_pause(&self, request: Pause) -> Result<Duration> {
         let name = &*self.0.name;
-        let left = self.0.store.only_builtin(Reservation::OPERATION)?.pause_limit(name, request).await;
+        let left =
+            self.0.store.call(Reservation::OPERATION, |backend| backend.pause_limit(name, request)).await;
         let left = left.map_err(|error| error.with_context("limit", name))?;
         Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
     }

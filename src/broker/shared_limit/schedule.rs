@@ -8,16 +8,19 @@
 //!
 //! All times are microseconds on the clock of the store.
 
-/// The stored state of a limit.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Schedule {
-    /// The time of the last slot. Version 0.1.3 knows only this value.
-    pub(crate) last_slot: i64,
-    pub(crate) paused_until: i64,
-    /// The interval of the last request that got a slot, or 0 if it is unknown.
-    pub(crate) last_interval: i64,
-    /// The number of extra calls that are used, and not yet refilled.
-    pub(crate) spent: i64,
+/// The state of a [shared limit](super::SharedLimit), which a backend stores under its name. A new limit has the default.
+///
+/// Times are microseconds since the Unix epoch, on the clock of the store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Schedule {
+    /// The time of the last call that was granted.
+    pub last_slot: i64,
+    /// The end of the pause.
+    pub paused_until: i64,
+    /// The interval of the last request that got a call, or 0 if it is unknown.
+    pub last_interval: i64,
+    /// The number of calls of a burst that are used, and not yet refilled.
+    pub spent: i64,
 }
 
 impl Schedule {
@@ -33,9 +36,9 @@ impl Schedule {
     }
 }
 
-/// A request for slots.
-#[derive(Clone, Copy)]
-pub(crate) struct Reservation {
+/// A request for calls of a shared limit. The argument of [`Backend::reserve`](crate::broker::Backend::reserve).
+#[derive(Debug, Clone, Copy)]
+pub struct Reservation {
     /// 0 only prepares the store, checks the permissions, and takes the refund.
     pub(crate) calls: u32,
     pub(crate) interval: i64,
@@ -46,15 +49,15 @@ pub(crate) struct Reservation {
 
 /// The intervals of expired slots, from the start of the first one on. A request gets back the part that still lies ahead:
 /// without those slots, the earlier part might have passed unused.
-#[derive(Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Refund {
     pub(crate) length: i64,
     pub(crate) end: i64,
 }
 
-/// The reply of a store.
-#[derive(Clone, Copy)]
-pub(crate) struct Grant {
+/// The reply to a [`Reservation`].
+#[derive(Debug, Clone, Copy)]
+pub struct Grant {
     pub(crate) now: i64,
     /// The first slot that was free. While a burst refills, it can be up to one interval before `now`.
     pub(crate) first: i64,
@@ -73,7 +76,9 @@ impl Reservation {
     /// The furthest time ahead at which a slot can be reserved.
     pub(crate) const HORIZON: i64 = 250_000;
 
-    pub(crate) fn apply(self, schedule: &mut Schedule, now: i64) -> Grant {
+    /// Grants the calls that are free, and notes them in the schedule. `now` is the time of the store, in microseconds since
+    /// the Unix epoch.
+    pub fn apply(self, schedule: &mut Schedule, now: i64) -> Grant {
         let horizon = now + Self::HORIZON;
         // A later slot means that the clock was set back.
         schedule.last_slot = horizon.min(schedule.last_slot);
@@ -110,17 +115,22 @@ fn at_most(wanted: u32, free: i64) -> u32 {
     u32::try_from(free.min(wanted.into())).unwrap_or(0)
 }
 
-/// A request about the pause of a limit. The reply is the time until the pause ends, which is not positive without one.
-#[derive(Clone, Copy)]
-pub(crate) enum Pause {
+/// A request about the pause of a shared limit. The argument of [`Backend::pause_limit`](crate::broker::Backend::pause_limit).
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Pause {
+    /// Changes nothing.
     Read,
-    /// Makes the pause last for at least this time.
+    /// Makes the pause last for at least this many microseconds.
     Extend(i64),
+    /// Ends the pause.
     End,
 }
 
 impl Pause {
-    pub(crate) fn apply(self, paused_until: &mut i64, now: i64) -> i64 {
+    /// Changes [`Schedule::paused_until`], and returns the microseconds until the pause ends, which are not positive without
+    /// one. `now` is the time of the store, in microseconds since the Unix epoch.
+    pub fn apply(self, paused_until: &mut i64, now: i64) -> i64 {
         match self {
             Self::Read => {}
             Self::Extend(length) => *paused_until = (now + length).max(*paused_until),

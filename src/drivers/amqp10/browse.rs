@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use super::driver::Amqp10Driver;
 use super::management::Management;
-use crate::broker::Visitor;
+use crate::broker::{View, Visitor};
 use crate::clock::{SystemClock, within};
-use crate::drivers::contract::backend::View;
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch};
 use crate::drivers::rabbitmq_rules::Depth;
 use crate::drivers::rabbitmq_rules::declaration::browsing_refused;
+use crate::engine::{Credit, Driver, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
 

@@ -17,15 +17,14 @@ use super::publisher::Publisher;
 use super::receiver::Receiver;
 use super::subscription::{Purpose, Subscription};
 use super::{outcome, release, retention};
+use crate::broker::View;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::contract::backend::View;
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::drivers::contract::facts::BrokerFacts;
+use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::facts::amqp::keyed;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::{counted_for, unanswered};
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -238,7 +237,7 @@ fn unreadable(operation: &'static str) -> Error {
     Error::new(ErrorKind::Unsupported, operation).with_message(text)
 }
 
-impl BuiltinDriver for Amqp10Driver {
+impl Driver for Amqp10Driver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
@@ -270,7 +269,7 @@ impl BuiltinDriver for Amqp10Driver {
         SourceFacts {
             prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
             keys: KeyFacts { is_left_to_consumer: is_keyed, ..KeyFacts::default() },
-            retry_limits: RetryLimits { retention: checks.queue_ttl(), ..BrokerFacts::AMQP10.retry_limits },
+            retry_limits: RetryLimits { retention: checks.queue_ttl(), ..BrokerKind::AMQP10.retry_limits },
             looks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
             ..usual

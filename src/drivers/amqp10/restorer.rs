@@ -12,7 +12,7 @@ use super::description::Arguments;
 use super::disconnects::Disconnects;
 use super::exclusive::Claims;
 use super::management::{Exchange, Management};
-use crate::drivers::contract::backend::Binding;
+use crate::broker::Binding;
 use crate::drivers::rabbitmq_rules::own_calls::{Call, OwnCalls};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 

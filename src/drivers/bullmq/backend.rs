@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use super::activity::{self, ClientNames};
 use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
@@ -10,10 +12,13 @@ use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
 use super::{LOG, browse, checks, publisher, scripts};
-use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
+    Survey, View, Visitor,
+};
 use crate::drivers::connecting::dialer::log_events;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::listener::Listener;
 use crate::drivers::redis_client::options as server;
@@ -31,8 +36,14 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::Expire).await?;
     checks::check_server(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
-    Ok(BullBackend { servers, connection, sender, options, profile, clients: ClientNames::default() }
-        .into_broker())
+    Ok(Broker::new(BullBackend {
+        servers,
+        connection,
+        sender,
+        options,
+        profile,
+        clients: ClientNames::default(),
+    }))
 }
 
 struct BullBackend {
@@ -90,94 +101,145 @@ impl BullBackend {
     }
 }
 
-impl BuiltinBackend for BullBackend {
-    const FACTS: BrokerFacts = BrokerFacts { caveats: publisher::caveats, ..BrokerFacts::BULLMQ };
-
-    async fn source(&self, View { queue: name, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let queue = self.find("open", name, options).await?;
-        // Large messages of publishers must not delay the consumer.
-        let connection = Connection::new(&self.servers, "consume");
-        let queue =
-            Arc::new(Queue { connection, removes_failed_jobs: options.discard_dead_letters, ..queue });
-        let listener = Listener::new(Connection::new(&self.servers, "wait"));
-        if queue.part == Part::Failed {
-            return FailedDriver::new(queue, listener, name, self.profile.watch()).open().await;
-        }
-        BullDriver::new(queue, listener, self.options.keep_completed, self.profile.watch()).open().await
+impl Backend for BullBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts { caveats: publisher::caveats, ..BrokerKind::BULLMQ.facts }
     }
 
-    async fn publish(&self, Publish { queue: name, message, delay }: Publish<'_>) -> Result<()> {
-        let queue = self.destination(name).await?;
-        let mut command = queue.script(&scripts::PUBLISH);
-        publisher::write(&mut command, &message, delay.unwrap_or_default())?;
-        let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-        self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+    fn source<'a>(
+        &'a self,
+        View { queue: name, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let queue = self.find("open", name, options).await?;
+            // Large messages of publishers must not delay the consumer.
+            let connection = Connection::new(&self.servers, "consume");
+            let queue =
+                Arc::new(Queue { connection, removes_failed_jobs: options.discard_dead_letters, ..queue });
+            let listener = Listener::new(Connection::new(&self.servers, "wait"));
+            if queue.part == Part::Failed {
+                return open_source(FailedDriver::new(queue, listener, name, self.profile.watch())).await;
+            }
+            open_source(BullDriver::new(queue, listener, self.options.keep_completed, self.profile.watch()))
+                .await
+        })
     }
 
-    async fn publish_once(
-        &self,
-        PublishOnce { queue: name, message, once }: PublishOnce<'_>,
-    ) -> Result<Published> {
-        let queue = self.destination(name).await?;
-        let mut command = queue.script(&scripts::PUBLISH_ONCE);
-        publisher::write_once(&mut command, &message, once)?;
-        // A repeated call would report the job as a duplicate of itself.
-        let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+    fn publish<'a>(
+        &'a self,
+        Publish { queue: name, message, delay }: Publish<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let queue = self.destination(name).await?;
+            let mut command = queue.script(&scripts::PUBLISH);
+            publisher::write(&mut command, &message, delay.unwrap_or_default())?;
+            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        })
+    }
+
+    fn publish_once<'a>(
+        &'a self,
+        PublishOnce { queue: name, message, once }: PublishOnce<'a>,
+    ) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            let queue = self.destination(name).await?;
+            let mut command = queue.script(&scripts::PUBLISH_ONCE);
+            publisher::write_once(&mut command, &message, once)?;
+            // A repeated call would report the job as a duplicate of itself.
+            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        })
     }
 
     /// Moves the failed job itself, so that it keeps its id, its options and its place in a flow.
-    async fn republish(&self, View { queue: name, .. }: View<'_>, message: Message) -> Result<()> {
-        match message.metadata::<Job>() {
-            Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
-            Some(job) => failed::redrive(job, &message).await,
-            None => self.publish(Publish { queue: name, message, delay: None }).await,
-        }
+    fn republish<'a>(
+        &'a self,
+        View { queue: name, .. }: View<'a>,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match message.metadata::<Job>() {
+                Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
+                Some(job) => failed::redrive(job, &message).await,
+                None => self.publish(Publish { queue: name, message, delay: None }).await,
+            }
+        })
     }
 
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        self.queue(queue, Part::All).check_name("create queue", self.profile.in_cluster)
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { self.queue(queue, Part::All).check_name("create queue", self.profile.in_cluster) },
+        )
     }
 
-    async fn create_queue(&self, name: &str) -> Result<()> {
-        self.find("create queue", name, &SourceOptions::default()).await?.create().await
+    fn create_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { self.find("create queue", name, &SourceOptions::default()).await?.create().await },
+        )
     }
 
-    async fn delete_queue(&self, name: &str) -> Result<()> {
-        self.find("delete queue", name, &SourceOptions::default()).await?.delete().await
+    fn delete_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { self.find("delete queue", name, &SourceOptions::default()).await?.delete().await },
+        )
     }
 
-    async fn stats(&self, View { queue: name, options }: View<'_>) -> Result<QueueStats> {
-        let queue = self.find("stats", name, options).await?;
-        queue.count().await
+    fn stats<'a>(&'a self, View { queue: name, options }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            let queue = self.find("stats", name, options).await?;
+            queue.count().await
+        })
     }
 
-    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
-        activity::survey(&self.find("stats", queue, options).await?, &self.clients, self.profile.in_cluster)
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            activity::survey(
+                &self.find("stats", queue, options).await?,
+                &self.clients,
+                self.profile.in_cluster,
+            )
             .await
+        })
     }
 
-    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        browse::change(&self.find("change messages", queue, options).await?, change, keys).await
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            browse::change(&self.find("change messages", queue, options).await?, change, keys).await
+        })
     }
 
-    async fn ping(&self) -> Result<()> {
-        self.connection.ping().await
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.connection.ping())
     }
 
-    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        browse::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { browse::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await },
+        )
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.connection, &self.options.prefix, self.profile.in_cluster).await
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(browse::list(&self.connection, &self.options.prefix, self.profile.in_cluster))
     }
 
-    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
-        browse::age_of_oldest(&self.find("stats", queue, options).await?).await
+    fn age_of_oldest<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move { browse::age_of_oldest(&self.find("stats", queue, options).await?).await })
     }
 
-    async fn close(&self) {
-        self.connection.close()
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.connection.close() })
     }
 }

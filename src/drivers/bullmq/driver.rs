@@ -17,13 +17,12 @@ use super::job::Job;
 use super::message::Stored;
 use super::queue::Queue;
 use super::{BATCH, LOG, checks, schedulers, scripts, settlement};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::redis_client::connection::Link;
 use crate::drivers::redis_client::errors::optional;
 use crate::drivers::redis_client::listener::Listener;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::redis_client::startup::RiskWatch;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Destination, Nack, Settlement};
@@ -117,7 +116,7 @@ impl BullDriver {
     }
 }
 
-impl BuiltinDriver for BullDriver {
+impl Driver for BullDriver {
     type Token = Job;
 
     fn queue_name(&self) -> &str {

@@ -17,11 +17,10 @@ use super::message::{Failure, Stored};
 use super::queue::Queue;
 use super::{BATCH, checks, idle, publisher, scripts};
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::redis_client::listener::Listener;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::redis_client::startup::RiskWatch;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::Destination;
@@ -141,7 +140,7 @@ impl FailedDriver {
     }
 }
 
-impl BuiltinDriver for FailedDriver {
+impl Driver for FailedDriver {
     type Token = Job;
 
     fn queue_name(&self) -> &str {

@@ -8,10 +8,10 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::scripts;
 use crate::broker::QueueStats;
-use crate::drivers::contract::driver::SourceFacts;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_denial, is_worth_repeating, may_pass};
 use crate::drivers::redis_client::listener::SAFETY_INTERVAL;
+use crate::engine::SourceFacts;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 use crate::source::{Capabilities, Destination};

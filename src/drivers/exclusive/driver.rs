@@ -6,8 +6,7 @@ use std::time::Instant;
 
 use super::heartbeat::{CALL_LIMIT, Term};
 use super::{LOG, Owner, Registry};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
 use crate::source::{Destination, Settlement};
@@ -19,7 +18,7 @@ pub(super) struct ExclusiveDriver<R: Registry, D> {
     fetched_in: AtomicU64,
 }
 
-impl<R: Registry, D: BuiltinDriver> ExclusiveDriver<R, D> {
+impl<R: Registry, D: Driver> ExclusiveDriver<R, D> {
     pub(super) fn new(owner: Owner<R>, inner: D) -> Self {
         Self { inner, owner, fetched_in: AtomicU64::new(0) }
     }
@@ -50,7 +49,7 @@ impl<R: Registry, D: BuiltinDriver> ExclusiveDriver<R, D> {
     }
 }
 
-impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
+impl<R: Registry, D: Driver> Driver for ExclusiveDriver<R, D> {
     /// The token of the inner driver, and the number of its term.
     type Token = (D::Token, u64);
 
@@ -151,10 +150,6 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
 
     fn note_drop(&self, (token, _): &Self::Token, marked: &Message) {
         self.inner.note_drop(token, marked);
-    }
-
-    fn has_single_consumer(&self) -> bool {
-        self.inner.has_single_consumer()
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::activity::{self, Subscriptions};
@@ -23,12 +24,13 @@ use super::threads::TICK;
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
 use crate::broker::{
-    Accuracies, Broker, ListedQueue, Part, Presence, Purpose, QueueStats, Retries, Survey, Totals, Visitor,
+    Accuracies, Backend, Broker, BrokerFacts, ListedQueue, Part, Presence, Publish, Purpose, QueueStats,
+    Retries, Survey, Totals, View, Visitor,
 };
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, origin_of};
@@ -52,7 +54,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     }
     clients.cluster.dialer.start(|| clients.publisher.connect()).await?;
     let (timestamps, compared, subscriptions) = Default::default();
-    Ok(Kafka { clients, timestamps, compared, subscriptions }.into_broker())
+    Ok(Broker::new(Kafka { clients, timestamps, compared, subscriptions }))
 }
 
 impl Kafka {
@@ -281,147 +283,196 @@ impl Kafka {
     }
 }
 
-impl BuiltinBackend for Kafka {
-    const FACTS: BrokerFacts = BrokerFacts { caveats, ..BrokerFacts::KAFKA };
+impl Backend for Kafka {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts { caveats, ..BrokerKind::KAFKA.facts }
+    }
 
     fn explain(&self, error: Error) -> Error {
         self.clients.cluster.explain(error)
     }
 
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        self.warn_of_namesake(queue).await;
-        let source = Box::pin(KafkaDriver::join(&self.clients, queue, options)).await?.open().await?;
-        // `Broker` sees only the group of the options, which replaces that of the URL.
-        if let (None, Some(group)) = (&options.group, &self.names().group) {
-            name_group(&*source, group);
-        }
-        Ok(source)
-    }
-
-    async fn publish(&self, Publish { queue, message, .. }: Publish<'_>) -> Result<()> {
-        self.send(queue, message).await.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
-            _ => error,
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            self.warn_of_namesake(queue).await;
+            let source =
+                open_source(Box::pin(KafkaDriver::join(&self.clients, queue, options)).await?).await?;
+            // `Broker` sees only the group of the options, which replaces that of the URL.
+            if let (None, Some(group)) = (&options.group, &self.names().group) {
+                name_group(&*source, group);
+            }
+            Ok(source)
         })
     }
 
-    async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {
-        let topics = self.names().topics(queue, options)?;
-        let written = self.clients.copies.write(topics.retries(), &message, Duration::ZERO).await;
-        self.warn_of_namesake(queue).await;
-        written
+    fn publish<'a>(&'a self, Publish { queue, message, .. }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.send(queue, message).await.map_err(|error| match error.kind() {
+                ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
+                _ => error,
+            })
+        })
     }
 
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        match Selection::read(queue)? {
-            Selection::List(queues) => {
-                queues.iter().try_for_each(|queue| self.managed_topics(queue).map(drop))
+    fn republish<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let topics = self.names().topics(queue, options)?;
+            let written = self.clients.copies.write(topics.retries(), &message, Duration::ZERO).await;
+            self.warn_of_namesake(queue).await;
+            written
+        })
+    }
+
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match Selection::read(queue)? {
+                Selection::List(queues) => {
+                    queues.iter().try_for_each(|queue| self.managed_topics(queue).map(drop))
+                }
+                Selection::Pattern(_) => Ok(()),
             }
-            Selection::Pattern(_) => Ok(()),
-        }
+        })
     }
 
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.check_queue_name(queue).await?;
-        self.warn_of_namesake(queue).await;
-        for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
-            self.create(&queue).await?;
-        }
-        Ok(())
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.check_queue_name(queue).await?;
+            self.warn_of_namesake(queue).await;
+            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+                self.create(&queue).await?;
+            }
+            Ok(())
+        })
     }
 
-    async fn create_keyed_queue(&self, queue: &str, _: u32) -> Result<Option<u32>> {
-        self.check_queue_name(queue).await?;
-        for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
-            self.create_keyed(&queue).await?;
-        }
-        Ok(Some(1))
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            BrokerKind::KAFKA.keying.check_creation(queue, max_per_key)?;
+            self.check_queue_name(queue).await?;
+            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+                self.create_keyed(&queue).await?;
+            }
+            Ok(Some(1))
+        })
     }
 
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        Ok(self.clients.is_keyed(topic_of(queue)?).await?.then_some(1))
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { Ok(self.clients.is_keyed(topic_of(queue)?).await?.then_some(1)) })
     }
 
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.warn_of_namesake(queue).await;
-        self.delete(queue).await
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { BrokerKind::KAFKA.keying.check_conversion(queue, max_per_key) })
     }
 
-    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        Ok(self.count_all(&self.select(view).await?).await?.stats)
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.warn_of_namesake(queue).await;
+            self.delete(queue).await
+        })
+    }
+
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Ok(self.count_all(&self.select(view).await?).await?.stats) })
     }
 
     /// Unlike `stats`, counts the retries that are due as ready, which needs their records.
-    async fn survey(&self, view: View<'_>) -> Result<Survey> {
-        let all = self.select(view).await?;
-        let (mut survey, mut presences) = (self.count_all(&all).await?, Vec::new());
-        for topics in all {
-            let Topics::Queue { main, retries, .. } = topics else { continue };
-            let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
-            if presence != Presence::Present && survey.remark.is_none() {
-                survey.remark = activity::remark(&self.clients, main, survey.stats.ready > 0).await?;
-            }
-            presences.push(presence);
-            let Some(delayed @ 1..) = survey.stats.delayed else { continue };
-            let due = self
-                .clients
-                .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
-            // If the user may not read them, all count as due. Otherwise a scaler would strand them.
-            let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
-            survey.stats.ready += due.min(delayed);
-            survey.stats.delayed = Some(delayed.saturating_sub(due));
-            let age = earliest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default());
-            survey.oldest_other = survey.oldest_other.max(age);
-        }
-        let common =
-            presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
-        let purpose = if survey.remark.is_some() { Purpose::Unread } else { Purpose::Work };
-        Ok(Survey { presence: common.unwrap_or(Presence::Unknown), purpose, ..survey })
-    }
-
-    async fn ping(&self) -> Result<()> {
-        // The list of all topics could have megabytes.
-        match self.clients.publisher.look_up("__consumer_offsets", Role::Main).await {
-            Err(error) if is_missing(&error) => Ok(()),
-            found => found.map(drop),
-        }
-    }
-
-    async fn scan(&self, view: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
-        for topics in self.select(view).await? {
-            for topic in topics.consumed() {
-                if topic.role == Role::Main && visitor.part() == Part::Delayed {
-                    continue;
+    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            let all = self.select(view).await?;
+            let (mut survey, mut presences) = (self.count_all(&all).await?, Vec::new());
+            for topics in all {
+                let Topics::Queue { main, retries, .. } = topics else { continue };
+                let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
+                if presence != Presence::Present && survey.remark.is_none() {
+                    survey.remark = activity::remark(&self.clients, main, survey.stats.ready > 0).await?;
                 }
-                let scanned = scan(&self.clients, topic, &mut visitor).await;
-                if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
+                presences.push(presence);
+                let Some(delayed @ 1..) = survey.stats.delayed else { continue };
+                let due = self
+                    .clients
+                    .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
+                // If the user may not read them, all count as due. Otherwise a scaler would strand them.
+                let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
+                survey.stats.ready += due.min(delayed);
+                survey.stats.delayed = Some(delayed.saturating_sub(due));
+                let age = earliest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default());
+                survey.oldest_other = survey.oldest_other.max(age);
             }
-        }
-        Ok(())
+            let common =
+                presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
+            let purpose = if survey.remark.is_some() { Purpose::Unread } else { Purpose::Work };
+            Ok(Survey { presence: common.unwrap_or(Presence::Unknown), purpose, ..survey })
+        })
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        let queues = self.names().queues_among(&self.clients.publisher.list_topics().await?);
-        Ok(queues.into_iter().map(ListedQueue::new).collect())
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // The list of all topics could have megabytes.
+            match self.clients.publisher.look_up("__consumer_offsets", Role::Main).await {
+                Err(error) if is_missing(&error) => Ok(()),
+                found => found.map(drop),
+            }
+        })
     }
 
-    async fn age_of_oldest(&self, view: View<'_>) -> Result<Option<Duration>> {
-        let mut times = Vec::new();
-        for topics in self.select(view).await? {
-            let Topics::Queue { main, .. } = topics else { continue };
-            let oldest =
-                self.clients.inspect("stats", move |inspector| Reader { inspector, topic: &main }.oldest());
-            times.extend(oldest.await?);
-        }
-        Ok(times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
+    fn scan<'a>(&'a self, view: View<'a>, mut visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            for topics in self.select(view).await? {
+                for topic in topics.consumed() {
+                    if topic.role == Role::Main && visitor.part() == Part::Delayed {
+                        continue;
+                    }
+                    let scanned = scan(&self.clients, topic, &mut visitor).await;
+                    if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
+                }
+            }
+            Ok(())
+        })
     }
 
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        self.names().dead_letter_queue(queue, options)
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            let queues = self.names().queues_among(&self.clients.publisher.list_topics().await?);
+            Ok(queues.into_iter().map(ListedQueue::new).collect())
+        })
     }
 
-    async fn close(&self) {
-        self.clients.close().await;
+    fn age_of_oldest<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let mut times = Vec::new();
+            for topics in self.select(view).await? {
+                let Topics::Queue { main, .. } = topics else { continue };
+                let oldest = self
+                    .clients
+                    .inspect("stats", move |inspector| Reader { inspector, topic: &main }.oldest());
+                times.extend(oldest.await?);
+            }
+            Ok(times
+                .into_iter()
+                .min()
+                .map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move { self.names().dead_letter_queue(queue, options) })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.clients.close().await;
+        })
     }
 }
 

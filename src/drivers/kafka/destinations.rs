@@ -128,7 +128,7 @@ impl Elsewhere {
             Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unsupported) => Ok(()),
             // Kafka counts only for a group, and needs none to publish to a plain topic.
             Err(error) if error.kind() == ErrorKind::Invalid && !is_dead_letter_queue(&self.queue) => {
-                self.broker.backend("open")?.check_queue_name(&self.queue).await
+                self.broker.check_queue_name(&self.queue).await
             }
             counted => counted.map(drop).map_err(|error| error.with_context("option", "dead_letter_broker")),
         }

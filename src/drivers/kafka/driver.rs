@@ -16,8 +16,7 @@ use super::names::Role;
 use super::reading::Reading;
 use super::record::Record;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
@@ -107,7 +106,7 @@ fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
     results
 }
 
-impl BuiltinDriver for KafkaDriver {
+impl Driver for KafkaDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {

@@ -3,28 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
 use tokio::task::consume_budget;
 
 use super::dead_letters::DeadLetterPlan;
 use super::driver::{Access, MemoryDriver};
 use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
+use crate::broker::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
 use crate::broker::{
-    Change, Grant, Key, ListedQueue, Pause, Published, QueueStats, Reservation, Schedule, Survey, Visitor,
+    Backend, Binding, BrokerFacts, Change, Grant, Key, ListedQueue, Pause, Publish, PublishOnce, Published,
+    QueueStats, Reservation, Routed, Schedule, Survey, View, Visitor,
 };
 use crate::clock::Clock;
-use crate::drivers::contract::backend::{
-    Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
-};
-use crate::drivers::contract::driver::AsDriver;
 use crate::drivers::contract::facts::amqp::keyed::check_priority;
-use crate::drivers::contract::facts::{Keying, Routing};
+use crate::drivers::contract::facts::{BrokerKind, Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, taken};
 use crate::source::MessageSource;
-use crate::topology::{BindingSpec, ExchangeSpec, Topology};
+use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
 
 pub(super) struct Connection {
     memory: MemoryBroker,
@@ -37,12 +36,12 @@ impl Connection {
         Self { memory, number: next_number() }
     }
 
-    fn facts(&self) -> &BrokerFacts {
-        &self.memory.0.facts
+    fn kind(&self) -> &BrokerKind {
+        &self.memory.0.kind
     }
 
     fn check(&self, operation: &'static str, view: View<'_>) -> Result<()> {
-        checks::view(self.facts(), &mut self.memory.0.lock(), operation, view)
+        checks::view(self.kind(), &mut self.memory.0.lock(), operation, view)
     }
 
     fn store(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
@@ -75,7 +74,7 @@ impl Connection {
         let mut driver =
             MemoryDriver::new(Arc::clone(&self.memory.0), queue.clone(), topic.unwrap_or(&queue));
         driver.access = Access::Claimed;
-        Ok(Arc::new(Engine::new(AsDriver(driver), self.clock())))
+        Ok(Arc::new(Engine::new(driver, self.clock())))
     }
 
     /// Makes a new source the owner of its queue, if that is exclusive.
@@ -108,264 +107,355 @@ impl Drop for Connection {
     }
 }
 
-impl BuiltinBackend for Connection {
-    const FACTS: BrokerFacts = BrokerFacts::MEMORY;
+impl Backend for Connection {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts { system: BrokerKind::MEMORY.facts.system, ..self.kind().facts }
+    }
 
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.memory.0.clock)
     }
 
-    async fn source(&self, view @ View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        self.check("open", view)?;
-        checks::source(&mut self.memory.0.lock(), queue, self.number)?;
-        let dead_letters = DeadLetterPlan::new(queue, self.memory.0.lock().queue(queue)?, options);
-        let elsewhere = options.dead_letter_broker().filter(|_| !is_dead_letter_queue(queue));
-        if let Some(broker) = elsewhere {
-            match broker.stats(&dead_letters.queue).await {
-                // The other broker may only allow publishing.
-                Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unsupported) => {}
-                counted => _ = counted.map_err(|error| error.with_context("option", "dead_letter_broker"))?,
+    fn source<'a>(
+        &'a self,
+        view @ View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            self.check("open", view)?;
+            checks::source(&mut self.memory.0.lock(), queue, self.number)?;
+            let dead_letters = DeadLetterPlan::new(queue, self.memory.0.lock().queue(queue)?, options);
+            let elsewhere = options.dead_letter_broker().filter(|_| !is_dead_letter_queue(queue));
+            if let Some(broker) = elsewhere {
+                match broker.stats(&dead_letters.queue).await {
+                    // The other broker may only allow publishing.
+                    Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unsupported) => {}
+                    counted => {
+                        _ = counted.map_err(|error| error.with_context("option", "dead_letter_broker"))?
+                    }
+                }
+            } else {
+                dead_letters.check(&mut self.memory.0.lock())?;
             }
-        } else {
-            dead_letters.check(&mut self.memory.0.lock())?;
-        }
-        if self.memory.0.is_imitation() {
-            checks::join_group(&mut self.memory.0.lock(), view)?;
-        }
-        if self.facts().keying == Keying::SingleConsumer {
-            self.memory.0.lock().queue(queue)?.adopt_keyed_arguments();
-        }
-        let mut driver =
-            MemoryDriver::with_options(Arc::clone(&self.memory.0), queue.to_owned(), queue, options);
-        driver.access = self.take_access(queue)?;
-        driver.elsewhere = elsewhere.cloned();
-        Ok(self.memory.open(driver))
-    }
-
-    async fn publish(&self, request: Publish<'_>) -> Result<()> {
-        checks::destination(self.facts(), request.queue)?;
-        self.facts().header_format.check(&request.message)?;
-        self.memory.publishing(request.queue, || self.store(request)).await
-    }
-
-    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
-        checks::destination(self.facts(), request.queue)?;
-        self.facts().header_format.check(&request.message)?;
-        let queue = request.queue;
-        let publish = |store: &mut Store| once::publish(self.facts(), store, request, self.clock().now());
-        self.memory.publishing(queue, || self.with(publish)).await
-    }
-
-    async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {
-        self.store(Publish { queue, message, delay: None })
-    }
-
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        let exists = self.memory.0.lock().queue(queue).is_ok();
-        if exists { Ok(()) } else { (self.facts().check_new_name)("create queue", queue) }
-    }
-
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.check_queue_name(queue).await?;
-        self.with(move |store| {
-            if store.queue(queue).is_ok_and(|found| found.exclusive) {
-                return Err(taken("create queue", queue));
+            if self.memory.0.is_imitation() {
+                checks::join_group(&mut self.memory.0.lock(), view)?;
             }
-            let is_new = store.queue(queue).is_err();
-            store.create_standard(queue).is_own |= is_new;
-            Ok(())
+            if self.kind().keying == Keying::SingleConsumer {
+                self.memory.0.lock().queue(queue)?.adopt_keyed_arguments();
+            }
+            let mut driver =
+                MemoryDriver::with_options(Arc::clone(&self.memory.0), queue.to_owned(), queue, options);
+            driver.access = self.take_access(queue)?;
+            driver.elsewhere = elsewhere.cloned();
+            Ok(self.memory.open(driver))
         })
     }
 
-    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
-        self.check_queue_name(queue).await?;
-        let keying = self.facts().keying;
-        self.with(move |store| {
-            let is_new = store.queue(queue).is_err();
-            let found = store.create_standard(queue);
-            if found.exclusive {
-                return Err(taken("create keyed queue", queue));
-            }
-            if keying == Keying::SingleConsumer {
-                return found.choose_single_consumer(queue, is_new).map(|()| Some(1));
-            }
-            // A queue from a test stands for the one that the program creates.
-            if found.max_per_key().is_none() && (!found.is_own || keying != Keying::Stored) {
-                found.convert(Some(max_per_key), keying);
-            }
-            found.is_own |= is_new;
-            Ok(found.max_per_key())
+    fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::destination(self.kind(), request.queue)?;
+            self.kind().header_format.check(&request.message)?;
+            self.memory.publishing(request.queue, || self.store(request)).await
         })
     }
 
-    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
-        let now = self.clock().now();
-        self.with(move |store| {
-            let found = store.queue_at(now, queue)?;
-            if found.exclusive {
-                return Err(taken("convert queue", queue));
-            }
-            found.convert(max_per_key, Keying::Stored);
-            Ok(())
+    fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            checks::destination(self.kind(), request.queue)?;
+            self.kind().header_format.check(&request.message)?;
+            let queue = request.queue;
+            let publish = |store: &mut Store| once::publish(self.kind(), store, request, self.clock().now());
+            self.memory.publishing(queue, || self.with(publish)).await
         })
     }
 
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        let mut store = self.memory.0.lock();
-        let found = store.queue(queue)?;
-        Ok(if found.has_single_consumer() { Some(1) } else { found.max_per_key() })
+    fn republish<'a>(&'a self, View { queue, .. }: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.store(Publish { queue, message, delay: None }) })
     }
 
-    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        Ok(self.with_limit(limit, |schedule, now| request.apply(schedule, now)))
-    }
-
-    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
-        Ok(self.with_limit(limit, |schedule, now| request.apply(&mut schedule.paused_until, now)))
-    }
-
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.with(move |store| {
-            store.delete(queue);
-            Ok(())
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let exists = self.memory.0.lock().queue(queue).is_ok();
+            if exists { Ok(()) } else { (self.kind().check_new_name)("create queue", queue) }
         })
     }
 
-    async fn stats(&self, view @ View { queue, .. }: View<'_>) -> Result<QueueStats> {
-        self.check("stats", view)?;
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.stats()))
-    }
-
-    async fn scan(&self, view @ View { queue, .. }: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
-        self.check("browse", view)?;
-        let mut last = None;
-        loop {
-            let time @ (now, _) = (self.clock().now(), self.clock().wall());
-            let page = self.memory.0.lock().queue_at(now, queue)?.page(
-                visitor.part(),
-                &mut last,
-                visitor.wanted(),
-                time,
-            );
-            if page.is_empty() {
-                return Ok(());
-            }
-            page.into_iter().for_each(|(message, key)| visitor.visit_at(message, key));
-            consume_budget().await;
-        }
-    }
-
-    async fn survey(&self, view @ View { queue, .. }: View<'_>) -> Result<Survey> {
-        self.check("stats", view)?;
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.survey(&self.facts().live, now)))
-    }
-
-    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.change(change, keys, now)))
-    }
-
-    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
-        let now = self.clock().now();
-        self.with(move |store| store.queue_at(now, queue).map(|queue| queue.empty(&self.facts().live)))
-    }
-
-    async fn ping(&self) -> Result<()> {
-        Ok(())
-    }
-
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        let mut store = self.memory.0.lock();
-        let plan = match store.queue(queue) {
-            Ok(found) if found.spec().is_some() => DeadLetterPlan::new(queue, found, options),
-            _ => return Ok(options.dead_letters_of(queue)),
-        };
-        plan.check_queue_is_known(&mut store, "find queue")?;
-        Ok(plan.queue)
-    }
-
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        self.with(|store| Ok(store.names().into_iter().map(ListedQueue::new).collect()))
-    }
-
-    async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.age_of_oldest(now)))
-    }
-
-    async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
-        (self.facts().check_key)("publish", key)?;
-        self.facts().header_format.check(&message)?;
-        if self.facts().routing == Routing::Subjects {
-            checks::subject(&mut self.memory.0.lock(), exchange, key)?;
-            let request = Publish { queue: exchange, message, delay: None };
-            return self.memory.publishing(exchange, || self.store(request)).await;
-        }
-        let now = self.clock().now();
-        let route = move |store: &mut Store| {
-            let queues = store.exchanges.route(exchange, key, message.headers())?;
-            if queues.is_empty() {
-                return Err(Error::new(ErrorKind::Unroutable, "publish"));
-            }
-            queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
-            store.publish_to_each(&queues, &message, now)
-        };
-        self.memory.publishing(exchange, || self.with(route)).await
-    }
-
-    async fn declare(&self, topology: &Topology) -> Result<()> {
-        self.with(|store| store.declare(topology, self.number))
-    }
-
-    async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
-        (self.facts().check_key)("bind", pattern)?;
-        self.with(move |store| {
-            store.queue(queue)?;
-            store
-                .exchanges
-                .create(ExchangeSpec::topic(exchange))
-                .bind(BindingSpec::queue(queue, exchange, pattern))
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.check_queue_name(queue).await?;
+            self.with(move |store| {
+                if store.queue(queue).is_ok_and(|found| found.exclusive) {
+                    return Err(taken("create queue", queue));
+                }
+                let is_new = store.queue(queue).is_err();
+                store.create_standard(queue).is_own |= is_new;
+                Ok(())
+            })
         })
     }
 
-    async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
-        (self.facts().check_key)("unbind", pattern)?;
-        self.with(move |store| {
-            if let Some(exchange) = store.exchanges.find(exchange) {
-                exchange.unbind(queue, pattern);
-            }
-            Ok(())
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            self.kind().keying.check_creation(queue, max_per_key)?;
+            self.check_queue_name(queue).await?;
+            let keying = self.kind().keying;
+            self.with(move |store| {
+                let is_new = store.queue(queue).is_err();
+                let found = store.create_standard(queue);
+                if found.exclusive {
+                    return Err(taken("create keyed queue", queue));
+                }
+                if keying == Keying::SingleConsumer {
+                    return found.choose_single_consumer(queue, is_new).map(|()| Some(1));
+                }
+                // A queue from a test stands for the one that the program creates.
+                if found.max_per_key().is_none() && (!found.is_own || keying != Keying::Stored) {
+                    found.convert(Some(max_per_key), keying);
+                }
+                found.is_own |= is_new;
+                Ok(found.max_per_key())
+            })
         })
     }
 
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        (self.facts().check_name)("broadcast", topic)?;
-        self.facts().header_format.check(&message)?;
-        let now = self.clock().now();
-        let spread = move |store: &mut Store| {
-            match store.exchanges.route(topic, "", message.headers()) {
-                // The topic has never had a subscriber.
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                queues => store.publish_to_each(&queues?, &message, now),
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.kind().keying.check_conversion(queue, max_per_key)?;
+            let now = self.clock().now();
+            self.with(move |store| {
+                let found = store.queue_at(now, queue)?;
+                if found.exclusive {
+                    return Err(taken("convert queue", queue));
+                }
+                found.convert(max_per_key, Keying::Stored);
+                Ok(())
+            })
+        })
+    }
+
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            let mut store = self.memory.0.lock();
+            let found = store.queue(queue)?;
+            Ok(if found.has_single_consumer() { Some(1) } else { found.max_per_key() })
+        })
+    }
+
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        Box::pin(async move {
+            checks::ability(self.kind().keying == Keying::Stored, cannot_limit)?;
+            Ok(self.with_limit(limit, |schedule, now| request.apply(schedule, now)))
+        })
+    }
+
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        Box::pin(async move {
+            Ok(self.with_limit(limit, |schedule, now| request.apply(&mut schedule.paused_until, now)))
+        })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.with(move |store| {
+                store.delete(queue);
+                Ok(())
+            })
+        })
+    }
+
+    fn stats<'a>(&'a self, view @ View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            self.check("stats", view)?;
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.stats()))
+        })
+    }
+
+    fn scan<'a>(
+        &'a self,
+        view @ View { queue, .. }: View<'a>,
+        mut visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.check("browse", view)?;
+            let mut last = None;
+            loop {
+                let time @ (now, _) = (self.clock().now(), self.clock().wall());
+                let page = self.memory.0.lock().queue_at(now, queue)?.page(
+                    visitor.part(),
+                    &mut last,
+                    visitor.wanted(),
+                    time,
+                );
+                if page.is_empty() {
+                    return Ok(());
+                }
+                page.into_iter().for_each(|(message, key)| visitor.visit_at(message, key));
+                consume_budget().await;
             }
-        };
-        self.memory.publishing(topic, || self.with(spread)).await
+        })
     }
 
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        (self.facts().check_name)("subscribe", topic)?;
-        let queue = self.memory.0.lock().name_subscriber(topic);
-        self.open_exclusive(queue, Some(topic))
+    fn survey<'a>(&'a self, view @ View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            self.check("stats", view)?;
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.survey(&self.kind().facts.live, now)))
+        })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        (self.facts().check_name)("claim", queue)?;
-        self.open_exclusive(queue.to_owned(), None)
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.change(change, keys, now)))
+        })
     }
 
-    async fn close(&self) {
-        self.disconnect();
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| {
+                store.queue_at(now, queue).map(|queue| queue.empty(&self.kind().facts.live))
+            })
+        })
+    }
+
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(()) })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            let mut store = self.memory.0.lock();
+            let plan = match store.queue(queue) {
+                Ok(found) if found.spec().is_some() => DeadLetterPlan::new(queue, found, options),
+                _ => return Ok(options.dead_letters_of(queue)),
+            };
+            plan.check_queue_is_known(&mut store, "find queue")?;
+            Ok(plan.queue)
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            checks::ability(self.kind().has_queue_list, cannot_list)?;
+            self.with(|store| Ok(store.names().into_iter().map(ListedQueue::new).collect()))
+        })
+    }
+
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.age_of_oldest(now)))
+        })
+    }
+
+    fn publish_to<'a>(
+        &'a self,
+        Routed { exchange, key, message, .. }: Routed<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::ability(self.kind().routing != Routing::None, cannot_route)?;
+            (self.kind().check_key)("publish", key)?;
+            self.kind().header_format.check(&message)?;
+            if self.kind().routing == Routing::Subjects {
+                checks::subject(&mut self.memory.0.lock(), exchange, key)?;
+                let request = Publish { queue: exchange, message, delay: None };
+                return self.memory.publishing(exchange, || self.store(request)).await;
+            }
+            let now = self.clock().now();
+            let route = move |store: &mut Store| {
+                let queues = store.exchanges.route(exchange, key, message.headers())?;
+                if queues.is_empty() {
+                    return Err(Error::new(ErrorKind::Unroutable, "publish"));
+                }
+                queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
+                store.publish_to_each(&queues, &message, now)
+            };
+            self.memory.publishing(exchange, || self.with(route)).await
+        })
+    }
+
+    fn declare<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::ability(self.kind().has_topologies, cannot_declare)?;
+            topology.names().try_for_each(|name| (self.kind().facts.check_name)(DECLARE, name))?;
+            self.with(|store| store.declare(topology, self.number))
+        })
+    }
+
+    fn bind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::ability(self.kind().routing == Routing::Exchanges, || unsupported("bind"))?;
+            (self.kind().check_key)("bind", pattern)?;
+            self.with(move |store| {
+                store.queue(queue)?;
+                store
+                    .exchanges
+                    .create(ExchangeSpec::topic(exchange))
+                    .bind(BindingSpec::queue(queue, exchange, pattern))
+            })
+        })
+    }
+
+    fn unbind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::ability(self.kind().routing == Routing::Exchanges, || unsupported("unbind"))?;
+            (self.kind().check_key)("unbind", pattern)?;
+            self.with(move |store| {
+                if let Some(exchange) = store.exchanges.find(exchange) {
+                    exchange.unbind(queue, pattern);
+                }
+                Ok(())
+            })
+        })
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            checks::ability(self.kind().has_topics, || unsupported("broadcast"))?;
+            (self.kind().facts.check_name)("broadcast", topic)?;
+            self.kind().header_format.check(&message)?;
+            let now = self.clock().now();
+            let spread = move |store: &mut Store| {
+                match store.exchanges.route(topic, "", message.headers()) {
+                    // The topic has never had a subscriber.
+                    Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                    queues => store.publish_to_each(&queues?, &message, now),
+                }
+            };
+            self.memory.publishing(topic, || self.with(spread)).await
+        })
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            checks::ability(self.kind().has_topics, || unsupported("subscribe"))?;
+            (self.kind().facts.check_name)("subscribe", topic)?;
+            let queue = self.memory.0.lock().name_subscriber(topic);
+            self.open_exclusive(queue, Some(topic))
+        })
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            checks::ability(self.kind().has_topics, || unsupported("claim"))?;
+            (self.kind().facts.check_name)("claim", queue)?;
+            self.open_exclusive(queue.to_owned(), None)
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.disconnect();
+        })
     }
 }

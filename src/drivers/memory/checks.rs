@@ -1,11 +1,16 @@
-//! Refuses the requests for which the imitated broker would first look at its queues.
+//! Refuses the requests that the backend of the imitated broker would refuse.
 
 use super::store::Store;
-use crate::drivers::contract::backend::{BrokerFacts, View};
-use crate::drivers::contract::facts::Groups;
+use crate::broker::View;
+use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::facts::nats::{self, DEFAULT_GROUP};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{origin_of, taken};
+
+/// Returns the refusal of the imitated broker, unless it has an ability.
+pub(super) fn ability(has_it: bool, refusal: impl FnOnce() -> Error) -> Result<()> {
+    if has_it { Ok(()) } else { Err(refusal()) }
+}
 
 /// Returns the group of a view, unless that reads a dead-letter queue. Those are the same for all groups.
 fn group_of(View { queue, options }: View<'_>) -> Option<&str> {
@@ -14,15 +19,15 @@ fn group_of(View { queue, options }: View<'_>) -> Option<&str> {
 
 /// Returns an error unless the queue and the group of a view exist.
 pub(super) fn view(
-    facts: &BrokerFacts,
+    kind: &BrokerKind,
     store: &mut Store,
     operation: &'static str,
     view: View<'_>,
 ) -> Result<()> {
-    (facts.check_name)(operation, view.queue)?;
+    (kind.facts.check_name)(operation, view.queue)?;
     let Some(group) = group_of(view) else { return store.queue(view.queue).map(drop) };
-    (facts.check_group)(operation, group)?;
-    if store.queue(view.queue)?.is_own && facts.groups == Groups::Existing && group != DEFAULT_GROUP {
+    (kind.check_group)(operation, group)?;
+    if store.queue(view.queue)?.is_own && kind.has_fixed_groups && group != DEFAULT_GROUP {
         let text = format!(
             "queue {:?} was created by `create_queue`, so on NATS it does not support the consumer group \
              {group:?}; remove the `group` option",
@@ -65,9 +70,9 @@ pub(super) fn join_group(store: &mut Store, view: View<'_>) -> Result<()> {
 }
 
 /// Returns an error if a program cannot publish to a queue with this name.
-pub(super) fn destination(facts: &BrokerFacts, queue: &str) -> Result<()> {
-    (facts.check_name)("publish", queue)?;
-    let Some(origin) = origin_of(queue).filter(|_| !facts.has_dead_letter_queues) else { return Ok(()) };
+pub(super) fn destination(kind: &BrokerKind, queue: &str) -> Result<()> {
+    (kind.facts.check_name)("publish", queue)?;
+    let Some(origin) = origin_of(queue).filter(|_| !kind.facts.has_dead_letter_queues) else { return Ok(()) };
     let text = format!(
         "cannot publish to {queue:?}, which refers to the failed jobs of {origin:?}; publish to {origin:?} \
          instead"

@@ -10,8 +10,7 @@ use super::dead_letters::DeadLetterPlan;
 use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::engine::Action;
+use crate::engine::{Action, Driver, Fetch, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::taken;
@@ -168,7 +167,7 @@ impl MemoryDriver {
     }
 }
 
-impl BuiltinDriver for MemoryDriver {
+impl Driver for MemoryDriver {
     type Token = u64;
 
     fn queue_name(&self) -> &str {
@@ -193,16 +192,17 @@ impl BuiltinDriver for MemoryDriver {
             retry_limits: if self.has_single_consumer {
                 RetryLimits::NONE
             } else {
-                self.shared.facts.retry_limits
+                self.shared.kind.retry_limits
             },
+            has_single_consumer: self.has_single_consumer,
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",
                 Capabilities::new()
                     .with_lease(self.lease)
-                    .with_wait_queues(self.shared.facts.wait_queues.are_used(self.is_owner()))
-                    .with_exact_attempts(self.shared.facts.has_exact_attempts)
-                    .with_retries_overtake(self.shared.facts.returning.retries_overtake),
+                    .with_wait_queues(self.shared.kind.wait_queues.are_used(self.is_owner()))
+                    .with_exact_attempts(self.shared.kind.has_exact_attempts)
+                    .with_retries_overtake(self.shared.kind.returning.retries_overtake),
             )
         }
     }
@@ -305,10 +305,6 @@ impl BuiltinDriver for MemoryDriver {
                 () = due => return,
             }
         }
-    }
-
-    fn has_single_consumer(&self) -> bool {
-        self.has_single_consumer
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {

@@ -7,7 +7,6 @@ use futures::future::BoxFuture;
 use super::driver::MemoryDriver;
 use super::{MemoryBroker, MemoryQueue};
 use crate::clock::Clock;
-use crate::drivers::contract::driver::AsDriver;
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::MessageSource;
@@ -15,7 +14,7 @@ use crate::source::MessageSource;
 /// Sees the sources and the publishes of all connections to a memory broker.
 pub(crate) trait Interceptor: Send + Sync {
     /// Creates the source for a driver.
-    fn source(&self, driver: AsDriver<MemoryDriver>, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource>;
+    fn source(&self, driver: MemoryDriver, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource>;
 
     /// Waits before a message is stored. After an error, it is not.
     fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>>;
@@ -45,7 +44,7 @@ impl MemoryQueue {
     }
 
     pub(crate) fn make_keyed(&self, max_per_key: u32) {
-        self.with(|queue| queue.convert(Some(max_per_key), self.shared.facts.keying));
+        self.with(|queue| queue.convert(Some(max_per_key), self.shared.kind.keying));
     }
 
     /// Starts a delivery of the waiting message with this id, even if it is delayed.

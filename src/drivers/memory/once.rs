@@ -4,10 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use super::store::{Operation, Store};
-use crate::broker::{Once, Published};
+use crate::broker::{Once, PublishOnce, Published};
 use crate::clock::after;
-use crate::drivers::contract::backend::{BrokerFacts, PublishOnce};
-use crate::drivers::contract::facts::nats;
+use crate::drivers::contract::facts::{BrokerKind, nats};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The number of expired keys that a new key removes. More than one, so that the keys of a burst go away.
@@ -40,13 +39,13 @@ impl Keys {
 }
 
 pub(super) fn publish(
-    facts: &BrokerFacts,
+    kind: &BrokerKind,
     store: &mut Store,
     PublishOnce { queue: name, message, once }: PublishOnce<'_>,
     now: Instant,
 ) -> Result<Published> {
     let queue = store.queue(name).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
-    if let Some(window) = facts.initial_window.filter(|_| queue.is_own) {
+    if let Some(window) = kind.initial_window.filter(|_| queue.is_own) {
         nats::check_window(&nats::stream(name), window, once.window())?;
     }
     queue.fail(Operation::Publish)?;
@@ -55,7 +54,7 @@ pub(super) fn publish(
         queue.publish_after(&message, once.delay(), now);
     }
     Ok(match is_new {
-        _ if !facts.reports_duplicates => Published::Unknown,
+        _ if !kind.reports_duplicates => Published::Unknown,
         true => Published::New,
         false => Published::Duplicate,
     })

@@ -24,7 +24,7 @@ use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::broker::Schedule;
 use crate::clock::after;
-use crate::drivers::contract::facts::{BrokerFacts, HeaderFormat, Returning, Routing};
+use crate::drivers::contract::facts::{BrokerKind, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -48,7 +48,7 @@ pub enum Operation {
 
 pub(super) struct Store {
     /// Has the settings of new queues.
-    facts: BrokerFacts,
+    kind: BrokerKind,
     queues: BTreeMap<String, Queue>,
     pub(super) exchanges: Exchanges,
     /// The shared limits.
@@ -150,11 +150,11 @@ pub(super) fn next_number() -> u64 {
 }
 
 impl Store {
-    pub(super) fn new(facts: &BrokerFacts) -> Self {
+    pub(super) fn new(kind: &BrokerKind) -> Self {
         Self {
-            facts: *facts,
+            kind: *kind,
             queues: BTreeMap::new(),
-            exchanges: if facts.routing == Routing::Exchanges {
+            exchanges: if kind.routing == Routing::Exchanges {
                 Exchanges::predeclared()
             } else {
                 Exchanges::default()
@@ -207,7 +207,7 @@ impl Store {
             exchange.bind(BindingSpec::queue(name, topic, key))?;
         }
         let dead_letters = match topic {
-            Some(topic) if self.facts.system == "rabbitmq" => dead_letter_queue(&subscriber_stem(topic)),
+            Some(topic) if self.kind.facts.system == "rabbitmq" => dead_letter_queue(&subscriber_stem(topic)),
             _ => dead_letter_queue(topic.unwrap_or(name)),
         };
         self.create_alone(&dead_letters, QueueSettings::Undecided);
@@ -221,12 +221,12 @@ impl Store {
     pub(super) fn create_alone(&mut self, name: &str, settings: QueueSettings) -> &mut Queue {
         self.queues.entry(name.to_owned()).or_insert_with(|| Queue {
             settings,
-            turns: Turns::new(self.facts.has_latest_only),
+            turns: Turns::new(self.kind.has_latest_only),
             dead_letters: dead_letter_queue(name),
-            lease: self.facts.lease,
-            counts_deliveries: !self.facts.has_exact_attempts,
-            returning: self.facts.returning,
-            header_format: self.facts.header_format,
+            lease: self.kind.lease,
+            counts_deliveries: !self.kind.has_exact_attempts,
+            returning: self.kind.returning,
+            header_format: self.kind.header_format,
             ..Queue::default()
         })
     }

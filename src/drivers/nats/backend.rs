@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use super::LOG;
 use super::api::Api;
 use super::connection::{self, Session};
@@ -14,12 +16,15 @@ use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
 use super::{activity, browse, changes, queues};
-use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
+    Routed, Survey, View, Visitor,
+};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::connecting::dialer::{Dialer, log_events};
 use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::drivers::exclusive::{Owner, Owners};
 use crate::error::Result;
 use crate::message::Message;
@@ -45,7 +50,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let lease = endpoint.lease.unwrap_or(queues::DEFAULT_LEASE).min(LONGEST_WAIT);
     let owners = Owners::new(NatsRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease);
     let publisher = Publisher::new(Arc::clone(&connection), Arc::clone(&owners), endpoint.publish_timeout);
-    Ok(Nats { servers, startup, connection, publisher, owners }.into_broker())
+    Ok(Broker::new(Nats { servers, startup, connection, publisher, owners }))
 }
 
 impl Nats {
@@ -61,144 +66,214 @@ impl Nats {
     }
 }
 
-impl BuiltinBackend for Nats {
-    const FACTS: BrokerFacts = BrokerFacts {
-        caveats: super::message::caveats,
-        // Further messages would only wait for the window.
-        max_unconfirmed: super::publisher::PLACES as usize,
-        ..BrokerFacts::NATS
-    };
-
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let connect = || async {
-            let names = Names::new("open", queue, options)?;
-            NatsDriver::new(connection::connection(&self.servers, "consume"), names).await
-        };
-        self.startup.repeat(connect).await?.open().await
-    }
-
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        match delay {
-            None => self.startup.if_first(|| self.publisher.publish(queue, &message)).await,
-            Some(delay) => {
-                Box::pin(self.startup.if_first(|| self.publisher.publish_after(queue, &message, delay))).await
-            }
+impl Backend for Nats {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts {
+            caveats: super::message::caveats,
+            // Further messages would only wait for the window.
+            max_unconfirmed: super::publisher::PLACES as usize,
+            ..BrokerKind::NATS.facts
         }
     }
 
-    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
-        self.startup.if_first(|| self.publisher.publish_once(queue, &message, once)).await
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let connect = || async {
+                let names = Names::new("open", queue, options)?;
+                NatsDriver::new(connection::connection(&self.servers, "consume"), names).await
+            };
+            open_source(self.startup.repeat(connect).await?).await
+        })
     }
 
-    async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {
-        self.publisher.republish(&Names::new("publish", queue, options)?, &message).await
+    fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match delay {
+                None => self.startup.if_first(|| self.publisher.publish(queue, &message)).await,
+                Some(delay) => {
+                    Box::pin(self.startup.if_first(|| self.publisher.publish_after(queue, &message, delay)))
+                        .await
+                }
+            }
+        })
     }
 
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        check_length("create queue", queue)
-    }
-
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        let create = || async {
-            let session = self.connection.get().await?;
-            queues::create(Api { session: &session, operation: "create queue" }, queue).await
-        };
-        self.startup.repeat(create).await
-    }
-
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        check_name("delete queue", queue)?;
-        let delete = || async {
-            let session = self.connection.get().await?;
-            queues::delete(Api { session: &session, operation: "delete queue" }, queue).await
-        };
-        self.startup.if_first(delete).await
-    }
-
-    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
-        let count = || async {
-            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            browse::stats(Api { session: &session, operation: "stats" }, &names).await
-        };
-        self.startup.if_first(count).await
-    }
-
-    async fn find_limits(&self, View { queue, options }: View<'_>) -> Result<Vec<&'static str>> {
-        let has_age = self.publisher.copies_expire(&Names::new("find queue", queue, options)?).await?;
-        Ok(Vec::from_iter(has_age.then_some("max_age")))
-    }
-
-    async fn redrive_caveats(&self, View { queue, options }: View<'_>) -> Result<Option<Vec<&'static str>>> {
-        let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
-        // A redrive to a stream without other readers keeps its stream and its subject.
-        Ok(is_private.then(|| vec![super::message::MOVED_HEADERS]))
-    }
-
-    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
-        let count = || async {
-            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            activity::survey(Api { session: &session, operation: "stats" }, &names).await
-        };
-        self.startup.if_first(count).await
-    }
-
-    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        let (operation, session) = ("change messages", self.connection.get().await?);
-        changes::apply(
-            Api { session: &session, operation },
-            &Names::new(operation, queue, options)?,
-            change,
-            keys,
+    fn publish_once<'a>(
+        &'a self,
+        PublishOnce { queue, message, once }: PublishOnce<'a>,
+    ) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(
+            async move { self.startup.if_first(|| self.publisher.publish_once(queue, &message, once)).await },
         )
-        .await
     }
 
-    async fn ping(&self) -> Result<()> {
-        self.connection.get().await?.ping().await
+    fn republish<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { self.publisher.republish(&Names::new("publish", queue, options)?, &message).await },
+        )
     }
 
-    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        let (names, session) = (Names::new("browse", queue, options)?, self.connection.get().await?);
-        browse::scan(Api { session: &session, operation: "browse" }, &names, visitor).await
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check_length("create queue", queue) })
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        let list = || async {
-            let session = self.connection.get().await?;
-            browse::list(Api { session: &session, operation: "list queues" }).await
-        };
-        self.startup.if_first(list).await
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let create = || async {
+                let session = self.connection.get().await?;
+                queues::create(Api { session: &session, operation: "create queue" }, queue).await
+            };
+            self.startup.repeat(create).await
+        })
     }
 
-    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
-        let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-        browse::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_name("delete queue", queue)?;
+            let delete = || async {
+                let session = self.connection.get().await?;
+                queues::delete(Api { session: &session, operation: "delete queue" }, queue).await
+            };
+            self.startup.if_first(delete).await
+        })
     }
 
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        Names::new("find queue", queue, options).map(|names| names.dead_letters)
+    fn stats<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            let count = || async {
+                let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+                browse::stats(Api { session: &session, operation: "stats" }, &names).await
+            };
+            self.startup.if_first(count).await
+        })
     }
 
-    async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
-        self.startup.if_first(|| self.publisher.publish_to(exchange, key, &message)).await
+    fn find_limits<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            let has_age = self.publisher.copies_expire(&Names::new("find queue", queue, options)?).await?;
+            Ok(Vec::from_iter(has_age.then_some("max_age")))
+        })
     }
 
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        self.startup.if_first(|| self.publisher.broadcast(topic, &message)).await
+    fn redrive_caveats<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        Box::pin(async move {
+            let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
+            // A redrive to a stream without other readers keeps its stream and its subject.
+            Ok(is_private.then(|| vec![super::message::MOVED_HEADERS]))
+        })
     }
 
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        check_topic("subscribe", topic)?;
-        self.open_exclusive(self.startup.repeat(|| self.owners.subscribe(topic)).await?).await
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            let count = || async {
+                let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+                activity::survey(Api { session: &session, operation: "stats" }, &names).await
+            };
+            self.startup.if_first(count).await
+        })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        check_length("claim", queue)?;
-        self.open_exclusive(self.startup.repeat(|| self.owners.claim(queue)).await?).await
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let (operation, session) = ("change messages", self.connection.get().await?);
+            changes::apply(
+                Api { session: &session, operation },
+                &Names::new(operation, queue, options)?,
+                change,
+                keys,
+            )
+            .await
+        })
     }
 
-    async fn close(&self) {
-        self.owners.close().await;
-        self.connection.close();
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.connection.get().await?.ping().await })
+    }
+
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (names, session) = (Names::new("browse", queue, options)?, self.connection.get().await?);
+            browse::scan(Api { session: &session, operation: "browse" }, &names, visitor).await
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            let list = || async {
+                let session = self.connection.get().await?;
+                browse::list(Api { session: &session, operation: "list queues" }).await
+            };
+            self.startup.if_first(list).await
+        })
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+            browse::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move { Names::new("find queue", queue, options).map(|names| names.dead_letters) })
+    }
+
+    fn publish_to<'a>(
+        &'a self,
+        Routed { exchange, key, message, .. }: Routed<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            async move { self.startup.if_first(|| self.publisher.publish_to(exchange, key, &message)).await },
+        )
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.startup.if_first(|| self.publisher.broadcast(topic, &message)).await })
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check_topic("subscribe", topic)?;
+            self.open_exclusive(self.startup.repeat(|| self.owners.subscribe(topic)).await?).await
+        })
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check_length("claim", queue)?;
+            self.open_exclusive(self.startup.repeat(|| self.owners.claim(queue)).await?).await
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.owners.close().await;
+            self.connection.close();
+        })
     }
 }

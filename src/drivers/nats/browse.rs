@@ -13,7 +13,7 @@ use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::queues::Queue;
 use super::unacked::Unacked;
 use super::{changes, checks, parts};
-use crate::broker::{ListedQueue, Part, QueueStats, Visitor};
+use crate::broker::{ListedQueue, Part, QueueStats, Reach, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -104,10 +104,10 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         let reader = Reader { api, names, main: &main, queue };
         let delivered = queue.consumer.delivered.stream_seq;
         let of_unacked = Unacked::of(&queue.consumer).part();
-        let has_unacked = match part {
-            Part::Browsed => true,
-            Part::Named => of_unacked != Part::Delayed,
-            _ => part == of_unacked && queue.consumer.num_ack_pending > 0,
+        let has_unacked = match visitor.reach {
+            Reach::Browsed => true,
+            Reach::Named => of_unacked != Part::Delayed,
+            Reach::Exact => part == of_unacked && queue.consumer.num_ack_pending > 0,
         };
         // Other streams keep acked messages, and the server does not name those that are still unacked.
         if has_unacked && queue.stream.is_work_queue() {
@@ -122,7 +122,7 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
                 reader.visit(1..=u64::MAX, Form::Scheduled, &mut visitor).await?
             }
             Part::Delayed | Part::InFlight => {}
-            _ => reader.visit(delivered + 1..=u64::MAX, Form::New, &mut visitor).await?,
+            Part::Ready => reader.visit(delivered + 1..=u64::MAX, Form::New, &mut visitor).await?,
         }
     }
     Ok(())

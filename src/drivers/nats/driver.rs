@@ -16,9 +16,8 @@ use super::receiver::{Receiver, Token};
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::drivers::contract::facts::BrokerFacts;
-use crate::engine::{Action, Findings, Look};
+use crate::drivers::contract::facts::BrokerKind;
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, RetryLimits};
@@ -102,7 +101,7 @@ impl NatsDriver {
     }
 }
 
-impl BuiltinDriver for NatsDriver {
+impl Driver for NatsDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
@@ -116,7 +115,7 @@ impl BuiltinDriver for NatsDriver {
     fn facts(&self) -> SourceFacts {
         let capabilities = Capabilities::new()
             .with_lease(self.receiver.pullers().map(|puller| puller.durable.lease()).min())
-            .with_exact_attempts(BrokerFacts::NATS.has_exact_attempts)
+            .with_exact_attempts(BrokerKind::NATS.has_exact_attempts)
             .with_retries_overtake(true);
         SourceFacts {
             retry_limits: RetryLimits { retention: *self.receiver.max_age.lock(), ..RetryLimits::NONE },

@@ -20,7 +20,7 @@ use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use super::{parts, retention};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::contract::driver::Fetch;
+use crate::engine::Fetch;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::taken;

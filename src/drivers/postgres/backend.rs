@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::bookmark::Bookmark;
@@ -21,12 +22,12 @@ use super::server::Server;
 use super::session::Profile;
 use super::{browse, changes, keyed, progress, queues};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Published, QueueStats, Reservation,
-    Survey, Visitor,
+    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
+    PublishOnce, Published, QueueStats, Reservation, Survey, View, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::drivers::exclusive::{Owner, Owners};
 use crate::drivers::publishing::batcher::Batcher;
 use crate::drivers::retention::Retention;
@@ -79,7 +80,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         schema: Arc::clone(&schema),
         waiters: Arc::clone(&server.waiters),
     };
-    Ok(PostgresBackend {
+    Ok(Broker::new(PostgresBackend {
         owners: Owners::new(PostgresRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease),
         connection,
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
@@ -93,8 +94,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         watchers: Watchers::new(&server, connections),
         server,
         lease,
-    }
-    .into_broker())
+    }))
 }
 
 impl PostgresBackend {
@@ -149,125 +149,159 @@ fn read_only() -> Error {
         .with_message("the database is read-only; connect to the primary")
 }
 
-impl BuiltinBackend for PostgresBackend {
-    const FACTS: BrokerFacts = BrokerFacts::POSTGRES;
-
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let (dead_letters, is_chosen) = (options.dead_letters_of(queue), options.dead_letter_queue.is_some());
-        let discards = options.discard_dead_letters;
-        self.driver(queue, Access { dead_letters, is_chosen, discards, is_owner: false }).open().await
+impl Backend for PostgresBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerKind::POSTGRES.facts
     }
 
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        let published = self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
-        published.inspect_err(|error| self.sweep_after(error))
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let (dead_letters, is_chosen) =
+                (options.dead_letters_of(queue), options.dead_letter_queue.is_some());
+            let discards = options.discard_dead_letters;
+            open_source(self.driver(queue, Access { dead_letters, is_chosen, discards, is_owner: false }))
+                .await
+        })
     }
 
-    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
-        self.once.publish(request).await.inspect_err(|error| self.sweep_after(error))
+    fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let published =
+                self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
+            published.inspect_err(|error| self.sweep_after(error))
+        })
     }
 
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        let send =
-            async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
-        match send(message.clone()).await {
-            Err(error) if queues::is_missing(&error) => {
-                // The first subscriber creates the schema.
-                if !schema::has_exclusive_queues(&self.connection, "broadcast").await? {
-                    return Ok(());
+    fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move { self.once.publish(request).await.inspect_err(|error| self.sweep_after(error)) })
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let send =
+                async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
+            match send(message.clone()).await {
+                Err(error) if queues::is_missing(&error) => {
+                    // The first subscriber creates the schema.
+                    if !schema::has_exclusive_queues(&self.connection, "broadcast").await? {
+                        return Ok(());
+                    }
+                    send(message).await?;
                 }
-                send(message).await?;
+                sent => sent?,
             }
-            sent => sent?,
-        }
-        self.owners.sweep();
-        Ok(())
+            self.owners.sweep();
+            Ok(())
+        })
     }
 
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.subscribe(topic).await?).await })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.claim(queue).await?).await
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.claim(queue).await?).await })
     }
 
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        queues::create(&self.connection, queue).await
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(queues::create(&self.connection, queue))
     }
 
-    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
-        keyed::create(&self.connection, queue, max_per_key).await
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(keyed::create(&self.connection, queue, max_per_key))
     }
 
-    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
-        keyed::convert(&self.counting, queue, max_per_key).await
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(keyed::convert(&self.counting, queue, max_per_key))
     }
 
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        Ok(keyed::Settings::read(&self.connection, "find queue", queue).await?.max_per_key)
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            Ok(keyed::Settings::read(&self.connection, "find queue", queue).await?.max_per_key)
+        })
     }
 
-    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        self.limits.reserve(limit, request).await
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        Box::pin(self.limits.reserve(limit, request))
     }
 
-    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
-        self.limits.pause(limit, request).await
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        Box::pin(self.limits.pause(limit, request))
     }
 
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        queues::delete(&self.connection, queue).await
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(queues::delete(&self.connection, queue))
     }
 
-    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        Ok(browse::count(&self.counting, view.queue).await?.stats)
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Ok(browse::count(&self.counting, view.queue).await?.stats) })
     }
 
-    async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
-        browse::survey(&self.counting, queue).await
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(browse::survey(&self.counting, queue))
     }
 
-    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        changes::apply(&self.connection, queue, change, keys).await
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(changes::apply(&self.connection, queue, change, keys))
     }
 
-    async fn hold(&self, View { queue, .. }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
-        changes::hold(&self.connection, queue, step, key).await
+    fn hold<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        step: Hold,
+        key: &'a Key,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(changes::hold(&self.connection, queue, step, key))
     }
 
-    async fn ping(&self) -> Result<()> {
-        const READ_ONLY: &str = "SELECT WHERE current_setting('transaction_read_only')::bool";
-        if self.connection.query("check health", READ_ONLY, &[]).await?.is_empty() {
-            return Ok(());
-        }
-        // After a failover, the next connection finds the new primary. No publish may come that would do this.
-        self.connection.current().into_iter().for_each(|session| session.lose(read_only()));
-        Err(read_only())
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            const READ_ONLY: &str = "SELECT WHERE current_setting('transaction_read_only')::bool";
+            if self.connection.query("check health", READ_ONLY, &[]).await?.is_empty() {
+                return Ok(());
+            }
+            // After a failover, the next connection finds the new primary. No publish may come that would do this.
+            self.connection.current().into_iter().for_each(|session| session.lose(read_only()));
+            Err(read_only())
+        })
     }
 
-    async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        browse::scan(&self.connection, queue, visitor).await
+    fn scan<'a>(&'a self, View { queue, .. }: View<'a>, visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(browse::scan(&self.connection, queue, visitor))
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.counting).await
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(browse::list(&self.counting))
     }
 
-    async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
-        browse::age_of_oldest(&self.counting, queue).await
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(browse::age_of_oldest(&self.counting, queue))
     }
 
-    async fn migrate(&self, lock_wait: Duration) -> Result<Option<Migration>> {
-        schema::migration::migrate(&self.server, lock_wait).await.map(Some)
+    fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+        Box::pin(async move { schema::migration::migrate(&self.server, lock_wait).await.map(Some) })
     }
 
-    async fn close(&self) {
-        self.owners.close().await;
-        self.notifier.close().await;
-        self.connection.close().await;
-        self.counting.close().await;
-        self.limits.connection.close().await;
-        self.once.connection.close().await;
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.owners.close().await;
+            self.notifier.close().await;
+            self.connection.close().await;
+            self.counting.close().await;
+            self.limits.connection.close().await;
+            self.once.connection.close().await;
+        })
     }
 }

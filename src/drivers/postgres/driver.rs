@@ -27,10 +27,9 @@ use super::schema::SchemaCheck;
 use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{missing, taken};
@@ -324,7 +323,7 @@ fn result(state: State, token: &Token, action: &Action, claimed: bool) -> Result
     }
 }
 
-impl BuiltinDriver for PostgresDriver {
+impl Driver for PostgresDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {

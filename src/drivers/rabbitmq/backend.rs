@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use super::browse::scan;
 use super::changes::run_now;
 use super::channel::Channel;
@@ -12,18 +14,22 @@ use super::driver::{Access, DeadLetterPlan, Keys, RabbitDriver, unknown_destinat
 use super::profile::Profile;
 use super::publisher::Target;
 use super::topic::Topic;
-use crate::broker::{Broker, Change, Key, Presence, QueueStats, Survey, Visitor, unsupported};
+use crate::broker::refusals::unsupported;
+use crate::broker::{
+    Backend, Binding, Broker, BrokerFacts, Change, Key, Presence, Publish, QueueStats, Routed, Survey, View,
+    Visitor,
+};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::facts::amqp::keyed::check_priority;
+use crate::drivers::contract::open_source;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::{Wait, refuse_reserved_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing_exchange;
 use crate::source::{MessageSource, SourceOptions};
-use crate::topology::{QueueSpec, Topology, subscriber_stem};
+use crate::topology::{DECLARE, QueueSpec, Topology, subscriber_stem};
 
 /// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
 const LONGEST_NAME: usize = 251;
@@ -37,7 +43,7 @@ const CONSUMER_GAP: Duration = Duration::from_millis(250);
 
 /// Creates a broker on its connections.
 pub(super) fn broker(client: Client) -> Broker {
-    RabbitBackend { client: Arc::new(client) }.into_broker()
+    Broker::new(RabbitBackend { client: Arc::new(client) })
 }
 
 struct RabbitBackend {
@@ -57,7 +63,7 @@ impl RabbitBackend {
         let profile = Profile::exclusive(Declaration::default());
         let driver = RabbitDriver::new(client, queue, access, options, profile, Keys::new(false))?;
         driver.occupy().await?;
-        driver.open().await
+        open_source(driver).await
     }
 
     async fn count(&self, View { queue, options }: View<'_>) -> Result<Survey> {
@@ -95,206 +101,274 @@ impl RabbitBackend {
     }
 }
 
-impl BuiltinBackend for RabbitBackend {
-    const FACTS: BrokerFacts = BrokerFacts {
-        caveats: crate::drivers::rabbitmq_rules::caveats,
-        // Further messages would only wait for the window.
-        max_unconfirmed: super::lanes::PLACES as usize,
-        // The broker keeps no order between channels.
-        serial_size: Some(super::publisher::LARGE),
-        ..BrokerFacts::RABBITMQ
-    };
-
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        check_source("open", queue, options)?;
-        self.client.recovery.prepare_queue(queue).await?;
-        let (profile, access) = match self.exclusive_queue(queue) {
-            Some(spec) => (Profile::exclusive(declaration_of(&spec)), Access::Declared(spec)),
-            None => (inspect(&self.client, "open", queue).await?, Access::Shared),
-        };
-        let client = Arc::clone(&self.client);
-        let keys =
-            Keys::new(client.has_created_keyed(queue) || client.is_keyed("open", queue, &profile).await?);
-        let driver = RabbitDriver::new(client, queue.to_owned(), access, options.clone(), profile, keys)?;
-        driver.open().await
-    }
-
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        check("publish", queue)?;
-        check_priority(queue, &message, || self.client.has_created_keyed(queue))?;
-        let Some(delay) = delay else { return self.client.publish(queue, &message).await };
-        let wait = Wait::new(delay, queue, None);
-        match self.publish_delayed(&wait, &message).await {
-            Err(error) if error.kind() == ErrorKind::Unroutable => {
-                if !self.client.may_exist("publish", queue).await? {
-                    return Err(error);
-                }
-                self.client.declare(&wait.queue(), Some(&wait)).await?;
-                self.publish_delayed(&wait, &message).await
-            }
-            published => published,
+impl Backend for RabbitBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts {
+            caveats: crate::drivers::rabbitmq_rules::caveats,
+            // Further messages would only wait for the window.
+            max_unconfirmed: super::lanes::PLACES as usize,
+            // The broker keeps no order between channels.
+            serial_size: Some(super::publisher::LARGE),
+            ..BrokerKind::RABBITMQ.facts
         }
     }
 
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        check("create queue", queue).and_then(|()| refuse_reserved_name(queue))
-    }
-
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        check("create queue", queue)?;
-        self.client.create_queue(queue).await
-    }
-
-    async fn create_keyed_queue(&self, queue: &str, _: u32) -> Result<Option<u32>> {
-        check("create keyed queue", queue)?;
-        self.client.create_keyed_queue(queue).await?;
-        Ok(Some(1))
-    }
-
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        check("find queue", queue)?;
-        let profile = inspect(&self.client, "find queue", queue).await?;
-        Ok(self.client.is_keyed("find queue", queue, &profile).await?.then_some(1))
-    }
-
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        check("delete queue", queue)?;
-        self.client.delete_queue(queue).await
-    }
-
-    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        Ok(self.count(view).await?.stats)
-    }
-
-    async fn survey(&self, view @ View { queue, options }: View<'_>) -> Result<Survey> {
-        let survey = self.count(view).await?;
-        if survey.presence == Presence::Present
-            || survey.stats.ready == 0
-            || options.dead_letters_of(queue) == queue
-        {
-            return Ok(survey);
-        }
-        SystemClock.sleep(CONSUMER_GAP).await;
-        self.count(view).await
-    }
-
-    async fn find_limits(&self, View { queue, .. }: View<'_>) -> Result<Vec<&'static str>> {
-        check("find queue", queue)?;
-        let profile = inspect(&self.client, "find queue", queue).await?;
-        let Some(declaration) = profile.declaration else {
-            let text = match profile.is_other_product {
-                true => {
-                    "this broker does not expose queue arguments over AMQP; look them up in its management UI"
-                }
-                false => {
-                    "cannot read the queue's arguments; grant the user the configure permission on the queue"
-                }
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check_source("open", queue, options)?;
+            self.client.recovery.prepare_queue(queue).await?;
+            let (profile, access) = match self.exclusive_queue(queue) {
+                Some(spec) => (Profile::exclusive(declaration_of(&spec)), Access::Declared(spec)),
+                None => (inspect(&self.client, "open", queue).await?, Access::Shared),
             };
-            return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
-        };
-        Ok(declaration.removing_arguments().collect())
-    }
-
-    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        match change {
-            Change::RunNow => run_now(&self.client, queue, keys).await,
-            Change::Delete => unsupported("delete messages").await,
-        }
-    }
-
-    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
-        check("empty queue", queue)?;
-        let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
-        self.client
-            .on_channel("empty queue", purge)
-            .await
-            .map(drop)
-            .map_err(|error| error.with_context("queue", queue))
-    }
-
-    async fn ping(&self) -> Result<()> {
-        self.client.publisher.ping().await
-    }
-
-    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        check_source("browse", queue, options)?;
-        scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
-    }
-
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        check_source("find queue", queue, options)?;
-        if !options.native_dead_letters || options.dead_letter_queue.is_some() {
-            return Ok(options.dead_letters_of(queue));
-        }
-        let profile = inspect(&self.client, "find queue", queue).await?;
-        let plan = DeadLetterPlan::new(queue, options, &profile);
-        let exists = self.client.may_exist("find queue", &plan.queue).await?;
-        if exists { Ok(plan.queue) } else { Err(unknown_destination("find queue")) }
-    }
-
-    async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
-        self.publish_to_exchange(exchange, Target::Exchange { exchange, key }, &message).await
-    }
-
-    async fn broadcast_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
-        self.publish_to_exchange(exchange, Target::Listeners { exchange, key }, &message).await
-    }
-
-    async fn declare(&self, topology: &Topology) -> Result<()> {
-        self.client.recovery.declare(topology).await
-    }
-
-    async fn bind(&self, binding: Binding<'_>) -> Result<()> {
-        check_binding("bind", binding)?;
-        self.client.bind(binding).await
-    }
-
-    async fn unbind(&self, binding: Binding<'_>) -> Result<()> {
-        check_binding("unbind", binding)?;
-        self.client.unbind(binding).await
-    }
-
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        check("broadcast", topic)?;
-        match self.client.publisher.publish(Target::Topic(topic), &message).await {
-            // The topic has never had a subscriber.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            published => published,
-        }
-    }
-
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        check("subscribe", topic)?;
-        let opened = self
-            .open_exclusive(
-                QueueSpec::temporary(subscriber_stem(topic)).name,
-                Access::Subscribed(Topic::new(topic)),
-            )
-            .await;
-        // Only an open source waits for an exchange of another type.
-        opened.map_err(|error| match error.kind() {
-            ErrorKind::Unsupported => error.with_transient(false),
-            _ => error,
+            let client = Arc::clone(&self.client);
+            let keys =
+                Keys::new(client.has_created_keyed(queue) || client.is_keyed("open", queue, &profile).await?);
+            let driver = RabbitDriver::new(client, queue.to_owned(), access, options.clone(), profile, keys)?;
+            open_source(driver).await
         })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        check("claim", queue)?;
-        if self.exclusive_queue(queue).is_some() {
-            let text = format!(
-                "queue {queue:?} was declared by a topology; open it with `source` instead of `claim`"
-            );
-            return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
-        }
-        let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
-        self.client.recovery.add_claim(queue);
-        Ok(source)
+    fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("publish", queue)?;
+            check_priority(queue, &message, || self.client.has_created_keyed(queue))?;
+            let Some(delay) = delay else { return self.client.publish(queue, &message).await };
+            let wait = Wait::new(delay, queue, None);
+            match self.publish_delayed(&wait, &message).await {
+                Err(error) if error.kind() == ErrorKind::Unroutable => {
+                    if !self.client.may_exist("publish", queue).await? {
+                        return Err(error);
+                    }
+                    self.client.declare(&wait.queue(), Some(&wait)).await?;
+                    self.publish_delayed(&wait, &message).await
+                }
+                published => published,
+            }
+        })
     }
 
-    async fn close(&self) {
-        let Client { consuming, probes, publisher, recovery_task, .. } = &*self.client;
-        recovery_task.abort();
-        futures::join!(consuming.close(), probes.close(), publisher.close());
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check("create queue", queue).and_then(|()| refuse_reserved_name(queue)) })
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("create queue", queue)?;
+            self.client.create_queue(queue).await
+        })
+    }
+
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            BrokerKind::RABBITMQ.keying.check_creation(queue, max_per_key)?;
+            check("create keyed queue", queue)?;
+            self.client.create_keyed_queue(queue).await?;
+            Ok(Some(1))
+        })
+    }
+
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            check("find queue", queue)?;
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            Ok(self.client.is_keyed("find queue", queue, &profile).await?.then_some(1))
+        })
+    }
+
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { BrokerKind::RABBITMQ.keying.check_conversion(queue, max_per_key) })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("delete queue", queue)?;
+            self.client.delete_queue(queue).await
+        })
+    }
+
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Ok(self.count(view).await?.stats) })
+    }
+
+    fn survey<'a>(&'a self, view @ View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            let survey = self.count(view).await?;
+            if survey.presence == Presence::Present
+                || survey.stats.ready == 0
+                || options.dead_letters_of(queue) == queue
+            {
+                return Ok(survey);
+            }
+            SystemClock.sleep(CONSUMER_GAP).await;
+            self.count(view).await
+        })
+    }
+
+    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            check("find queue", queue)?;
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            let Some(declaration) = profile.declaration else {
+                let text = match profile.is_other_product {
+                    true => {
+                        "this broker does not expose queue arguments over AMQP; look them up in its management UI"
+                    }
+                    false => {
+                        "cannot read the queue's arguments; grant the user the configure permission on the queue"
+                    }
+                };
+                return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
+            };
+            Ok(declaration.removing_arguments().collect())
+        })
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            match change {
+                Change::RunNow => run_now(&self.client, queue, keys).await,
+                Change::Delete => Err(unsupported("delete messages")),
+            }
+        })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("empty queue", queue)?;
+            let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
+            self.client
+                .on_channel("empty queue", purge)
+                .await
+                .map(drop)
+                .map_err(|error| error.with_context("queue", queue))
+        })
+    }
+
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.client.publisher.ping())
+    }
+
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_source("browse", queue, options)?;
+            scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            check_source("find queue", queue, options)?;
+            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+                return Ok(options.dead_letters_of(queue));
+            }
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            let plan = DeadLetterPlan::new(queue, options, &profile);
+            let exists = self.client.may_exist("find queue", &plan.queue).await?;
+            if exists { Ok(plan.queue) } else { Err(unknown_destination("find queue")) }
+        })
+    }
+
+    fn publish_to<'a>(
+        &'a self,
+        Routed { exchange, key, message, is_mandatory }: Routed<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let target = if is_mandatory {
+                Target::Exchange { exchange, key }
+            } else {
+                Target::Listeners { exchange, key }
+            };
+            self.publish_to_exchange(exchange, target, &message).await
+        })
+    }
+
+    fn declare<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            topology.names().try_for_each(|name| (BrokerKind::RABBITMQ.facts.check_name)(DECLARE, name))?;
+            self.client.recovery.declare(topology).await
+        })
+    }
+
+    fn bind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_binding("bind", binding)?;
+            self.client.bind(binding).await
+        })
+    }
+
+    fn unbind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_binding("unbind", binding)?;
+            self.client.unbind(binding).await
+        })
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("broadcast", topic)?;
+            match self.client.publisher.publish(Target::Topic(topic), &message).await {
+                // The topic has never had a subscriber.
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                published => published,
+            }
+        })
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check("subscribe", topic)?;
+            let opened = self
+                .open_exclusive(
+                    QueueSpec::temporary(subscriber_stem(topic)).name,
+                    Access::Subscribed(Topic::new(topic)),
+                )
+                .await;
+            // Only an open source waits for an exchange of another type.
+            opened.map_err(|error| match error.kind() {
+                ErrorKind::Unsupported => error.with_transient(false),
+                _ => error,
+            })
+        })
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check("claim", queue)?;
+            if self.exclusive_queue(queue).is_some() {
+                let text = format!(
+                    "queue {queue:?} was declared by a topology; open it with `source` instead of `claim`"
+                );
+                return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
+            }
+            let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
+            self.client.recovery.add_claim(queue);
+            Ok(source)
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Client { consuming, probes, publisher, recovery_task, .. } = &*self.client;
+            recovery_task.abort();
+            futures::join!(consuming.close(), probes.close(), publisher.close());
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use super::errors::lacks_permission;
 use super::message::{short, write_table};
 use super::object::Object;
 use super::profile::Profile;
-use crate::drivers::contract::backend::Binding;
+use crate::broker::Binding;
 use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, unsuitable};
 use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Wait;

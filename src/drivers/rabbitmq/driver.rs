@@ -35,9 +35,8 @@ use super::profile::{Profile, Tenure};
 use super::subscription::{Slot, Subscription, Token};
 use super::topic::Topic;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::rabbitmq_rules::unanswered;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
@@ -188,7 +187,7 @@ impl RabbitDriver {
     }
 }
 
-impl BuiltinDriver for RabbitDriver {
+impl Driver for RabbitDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
@@ -202,8 +201,10 @@ impl BuiltinDriver for RabbitDriver {
     fn facts(&self) -> SourceFacts {
         let is_subscriber = matches!(self.access, Access::Subscribed(_));
         let setup = self.setup();
+        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
         let facts = SourceFacts {
             is_subscriber,
+            has_single_consumer: setup.profile.may_be_single() && !can_requeue(),
             keys: self.keys.facts(),
             retry_limits: self.retry_limits(&setup.profile),
             ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
@@ -240,11 +241,6 @@ impl BuiltinDriver for RabbitDriver {
 
     async fn wait(&self) {
         self.wait_until(|open| !open.pushed.is_empty()).await;
-    }
-
-    fn has_single_consumer(&self) -> bool {
-        let can_requeue = self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
-        !can_requeue && self.setup().profile.may_be_single()
     }
 
     fn is_lost(&self, token: &Token) -> bool {

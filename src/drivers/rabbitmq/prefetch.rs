@@ -21,7 +21,7 @@ use super::acks::{Acks, Turnover};
 use super::profile::{Kind, Profile, Tenure};
 use super::requeues::{Round, SMALL_ROUND};
 use crate::clock::after;
-use crate::drivers::contract::driver::Credit;
+use crate::engine::Credit;
 use crate::source::Prefetch;
 
 /// The highest prefetch of a fixed consumer, unless its first fetch needs more.

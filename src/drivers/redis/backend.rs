@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use redis::cmd;
 
 use super::checks::Checks;
@@ -15,12 +16,13 @@ use super::publisher::Publisher;
 use super::queue::Queue;
 use super::{LOG, browse, retention, scripts};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Pause, Published, QueueStats, Reservation, Survey, Visitor,
+    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Pause, Publish, PublishOnce,
+    Published, QueueStats, Reservation, Survey, View, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::dialer::log_events;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::drivers::exclusive::{Owner, Owners};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::is_denial;
@@ -40,7 +42,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         RedisRegistry { connection: Connection::new(&servers, "claim"), in_cluster: profile.in_cluster };
     let owners = Owners::new(registry, Arc::new(SystemClock), servers.options.lease);
     let limits = Limits::new(Connection::new(&servers, "limit"), profile.in_cluster);
-    Ok(RedisBackend { servers, connection, limits, publisher, profile, owners }.into_broker())
+    Ok(Broker::new(RedisBackend { servers, connection, limits, publisher, profile, owners }))
 }
 
 struct RedisBackend {
@@ -134,127 +136,175 @@ fn group(options: &SourceOptions) -> &str {
     options.group.as_deref().unwrap_or(DEFAULT_GROUP)
 }
 
-impl BuiltinBackend for RedisBackend {
-    const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::REDIS };
-
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let found = self.find(queue, options).await?;
-        let dead_letters = match &options.dead_letter_queue {
-            Some(name) => self.find(name, options).await?,
-            None => self.own(&dead_letters_of(queue, group(options))),
-        };
-        self.driver(found, dead_letters, options).open().await
+impl Backend for RedisBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts { caveats: super::message::caveats, ..BrokerKind::REDIS.facts }
     }
 
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        let (message, delay) = (&message, delay.unwrap_or_default());
-        let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
-        self.send_to(queue, &SourceOptions::default(), send).await
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let found = self.find(queue, options).await?;
+            let dead_letters = match &options.dead_letter_queue {
+                Some(name) => self.find(name, options).await?,
+                None => self.own(&dead_letters_of(queue, group(options))),
+            };
+            open_source(self.driver(found, dead_letters, options)).await
+        })
     }
 
-    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
-        let message = &message;
-        let send = |queue| async move { self.publisher.publish_once(&queue, message, once).await };
-        self.send_to(queue, &SourceOptions::default(), send).await
+    fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (message, delay) = (&message, delay.unwrap_or_default());
+            let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
+            self.send_to(queue, &SourceOptions::default(), send).await
+        })
     }
 
-    async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {
-        let (mut options, mut headers) = (options.clone(), message.headers().clone());
-        // A dead letter returns to the group that has failed.
-        if options.dead_letters_of(queue) != queue
-            && let Some(HeaderValue::Text(group)) = headers.remove(GROUP_HEADER)
-        {
-            options.group = Some(group);
-        }
-        let message = &message.with_headers(headers);
-        let send = |queue| async move { self.publisher.republish(&queue, message).await };
-        self.send_to(queue, &options, send).await
+    fn publish_once<'a>(
+        &'a self,
+        PublishOnce { queue, message, once }: PublishOnce<'a>,
+    ) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            let message = &message;
+            let send = |queue| async move { self.publisher.publish_once(&queue, message, once).await };
+            self.send_to(queue, &SourceOptions::default(), send).await
+        })
     }
 
-    async fn redrive_caveats(&self, View { queue, options }: View<'_>) -> Result<Option<Vec<&'static str>>> {
-        Ok(self.find(queue, options).await?.is_exclusive().await?.then(Vec::new))
+    fn republish<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (mut options, mut headers) = (options.clone(), message.headers().clone());
+            // A dead letter returns to the group that has failed.
+            if options.dead_letters_of(queue) != queue
+                && let Some(HeaderValue::Text(group)) = headers.remove(GROUP_HEADER)
+            {
+                options.group = Some(group);
+            }
+            let message = &message.with_headers(headers);
+            let send = |queue| async move { self.publisher.republish(&queue, message).await };
+            self.send_to(queue, &options, send).await
+        })
     }
 
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.own(queue).create().await
+    fn redrive_caveats<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        Box::pin(async move { Ok(self.find(queue, options).await?.is_exclusive().await?.then(Vec::new)) })
     }
 
-    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
-        self.own(queue).create_keyed(max_per_key).await
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.own(queue).create().await })
     }
 
-    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
-        self.own(queue).convert(max_per_key).await
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { self.own(queue).create_keyed(max_per_key).await })
     }
 
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        self.own(queue).max_per_key().await
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.own(queue).convert(max_per_key).await })
     }
 
-    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        self.limits.reserve(limit, request).await
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { self.own(queue).max_per_key().await })
     }
 
-    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
-        self.limits.pause(limit, request).await
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        Box::pin(self.limits.reserve(limit, request))
     }
 
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.own(queue).delete().await
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        Box::pin(self.limits.pause(limit, request))
     }
 
-    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
-        Ok(self.find(queue, options).await?.count().await?.stats)
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.own(queue).delete().await })
     }
 
-    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
-        self.find(queue, options).await?.survey().await
+    fn stats<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Ok(self.find(queue, options).await?.count().await?.stats) })
     }
 
-    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        self.find(queue, options).await?.change(change, keys).await
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move { self.find(queue, options).await?.survey().await })
     }
 
-    async fn hold(&self, View { queue, options }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
-        self.find(queue, options).await?.hold(step, key).await
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move { self.find(queue, options).await?.change(change, keys).await })
     }
 
-    async fn ping(&self) -> Result<()> {
-        self.connection.ping().await
+    fn hold<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        step: Hold,
+        key: &'a Key,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { self.find(queue, options).await?.hold(step, key).await })
     }
 
-    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        self.find(queue, options).await?.scan(visitor).await
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.connection.ping())
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.connection, self.profile.in_cluster).await
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.find(queue, options).await?.scan(visitor).await })
     }
 
-    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
-        self.find(queue, options).await?.age_of_oldest().await
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(browse::list(&self.connection, self.profile.in_cluster))
     }
 
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
+    fn age_of_oldest<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move { self.find(queue, options).await?.age_of_oldest().await })
     }
 
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        self.publisher.broadcast(&self.own(topic), &message).await
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
+        })
     }
 
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.publisher.broadcast(&self.own(topic), &message).await })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.claim(queue).await?).await
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.subscribe(topic).await?).await })
     }
 
-    async fn close(&self) {
-        self.owners.close().await;
-        self.owners.registry().connection.close();
-        self.limits.connection.close();
-        self.connection.close()
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.claim(queue).await?).await })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.owners.close().await;
+            self.owners.registry().connection.close();
+            self.limits.connection.close();
+            self.connection.close()
+        })
     }
 }

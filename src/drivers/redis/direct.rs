@@ -8,7 +8,7 @@ use redis::{Pipeline, pipe};
 
 use super::message::Entry;
 use super::queue::Queue;
-use crate::drivers::contract::driver::Fetch;
+use crate::engine::Fetch;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The size from which an entry is cheaper to read without a script.

@@ -13,13 +13,12 @@ use super::queue::Queue;
 use super::receiver::Receiver;
 use super::token::Token;
 use super::{dropped, scripts};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis_client::listener::SAFETY_INTERVAL;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -210,7 +209,7 @@ fn is_keyed(steps: &[&Step]) -> bool {
     steps.first().is_some_and(|(token, _)| token.lease.is_some())
 }
 
-impl BuiltinDriver for RedisDriver {
+impl Driver for RedisDriver {
     type Token = Arc<Token>;
 
     fn queue_name(&self) -> &str {

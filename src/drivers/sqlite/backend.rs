@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use super::database::{Call, Database};
 use super::driver::SqliteDriver;
 use super::errors::Failure;
@@ -12,13 +14,13 @@ use super::leases::Source;
 use super::options::{Mode, Options};
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
 use crate::broker::{
-    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Published, QueueStats, Reservation,
-    Survey, Visitor,
+    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
+    PublishOnce, Published, QueueStats, Reservation, Survey, View, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::drivers::exclusive::{Owner, Owners};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -35,7 +37,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     let database = Arc::new(Database::start(&options)?);
     check_file(&database, &options, "open").await?;
     let owners = Owners::new(SqliteRegistry(Arc::clone(&database)), Arc::new(SystemClock), options.lease);
-    Ok(SqliteBackend { database, options, owners }.into_broker())
+    Ok(Broker::new(SqliteBackend { database, options, owners }))
 }
 
 /// Returns an error if the file cannot be read. Its tables may still be missing.
@@ -62,111 +64,135 @@ impl SqliteBackend {
     }
 }
 
-impl BuiltinBackend for SqliteBackend {
-    const FACTS: BrokerFacts = BrokerFacts::SQLITE;
-
-    async fn source(&self, view: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        SqliteDriver::new(
-            &self.database,
-            Source::new(&self.database, view, self.options.lease),
-            self.options.retention,
-        )
-        .open()
-        .await
+impl Backend for SqliteBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerKind::SQLITE.facts
     }
 
-    async fn publish(&self, request: Publish<'_>) -> Result<()> {
-        let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
-        published.inspect_err(|error| self.sweep_after(error))
+    fn source<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let source = Source::new(&self.database, view, self.options.lease);
+            open_source(SqliteDriver::new(&self.database, source, self.options.retention)).await
+        })
     }
 
-    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
-        let published = publisher::publish_once(&self.database, self.options.publish_limit, request).await;
-        published.inspect_err(|error| self.sweep_after(error))
+    fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
+            published.inspect_err(|error| self.sweep_after(error))
+        })
     }
 
-    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
-        publisher::broadcast(&self.database, self.options.publish_limit, topic, message).await?;
-        self.owners.sweep();
-        Ok(())
+    fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            let published =
+                publisher::publish_once(&self.database, self.options.publish_limit, request).await;
+            published.inspect_err(|error| self.sweep_after(error))
+        })
     }
 
-    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            publisher::broadcast(&self.database, self.options.publish_limit, topic, message).await?;
+            self.owners.sweep();
+            Ok(())
+        })
     }
 
-    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        self.open_exclusive(self.owners.claim(queue).await?).await
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.subscribe(topic).await?).await })
     }
 
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        queues::create(&self.database, queue).await
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.open_exclusive(self.owners.claim(queue).await?).await })
     }
 
-    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
-        keyed::create(&self.database, queue, max_per_key).await
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(queues::create(&self.database, queue))
     }
 
-    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
-        keyed::convert(&self.database, queue, max_per_key).await
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(keyed::create(&self.database, queue, max_per_key))
     }
 
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        keyed::max_per_key(&self.database, queue).await
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(keyed::convert(&self.database, queue, max_per_key))
     }
 
-    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
-        limits::reserve(&self.database, limit, request).await
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(keyed::max_per_key(&self.database, queue))
     }
 
-    async fn pause_limit(&self, limit: &str, request: Pause) -> Result<i64> {
-        limits::pause(&self.database, limit, request).await
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        Box::pin(limits::reserve(&self.database, limit, request))
     }
 
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        queues::delete(&self.database, queue).await
+    fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
+        Box::pin(limits::pause(&self.database, limit, request))
     }
 
-    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
-        browse::stats(&self.database, queue).await
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(queues::delete(&self.database, queue))
     }
 
-    async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
-        browse::survey(&self.database, queue).await
+    fn stats<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(browse::stats(&self.database, queue))
     }
 
-    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
-        changes::apply(&self.database, queue, change, keys).await
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(browse::survey(&self.database, queue))
     }
 
-    async fn hold(&self, View { queue, .. }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
-        changes::hold(&self.database, queue, step, key).await
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(changes::apply(&self.database, queue, change, keys))
     }
 
-    async fn ping(&self) -> Result<()> {
-        check_file(&self.database, &self.options, "check health").await
+    fn hold<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        step: Hold,
+        key: &'a Key,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(changes::hold(&self.database, queue, step, key))
     }
 
-    async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        browse::scan(&self.database, queue, visitor).await
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(check_file(&self.database, &self.options, "check health"))
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.database).await
+    fn scan<'a>(&'a self, View { queue, .. }: View<'a>, visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(browse::scan(&self.database, queue, visitor))
     }
 
-    async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
-        browse::age_of_oldest(&self.database, queue).await
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(browse::list(&self.database))
     }
 
-    async fn migrate(&self, lock_wait: Duration) -> Result<Option<Migration>> {
-        let call = Call::new("migrate", Access::Create);
-        let call = Call { limit: call.limit.max(lock_wait), ..call };
-        self.database.run(call, |transaction| schema::migrate(transaction.connection)).await.map(Some)
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(browse::age_of_oldest(&self.database, queue))
     }
 
-    async fn close(&self) {
-        self.owners.close().await;
-        self.database.close().await;
+    fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+        Box::pin(async move {
+            let call = Call::new("migrate", Access::Create);
+            let call = Call { limit: call.limit.max(lock_wait), ..call };
+            self.database.run(call, |transaction| schema::migrate(transaction.connection)).await.map(Some)
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.owners.close().await;
+            self.database.close().await;
+        })
     }
 }

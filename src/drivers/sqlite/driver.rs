@@ -13,11 +13,10 @@ use super::message::{Stored, Token};
 use super::transaction::Transaction;
 use super::{checks, progress, retention};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Nack, Settlement};
@@ -49,7 +48,7 @@ impl SqliteDriver {
     }
 }
 
-impl BuiltinDriver for SqliteDriver {
+impl Driver for SqliteDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {

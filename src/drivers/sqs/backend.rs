@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use aws_sdk_sqs::error::ProvideErrorMetadata;
 use aws_sdk_sqs::types::QueueAttributeName;
+use futures::future::BoxFuture;
 
 use super::browse::{self, SHORTEST_LEASE};
 use super::checks::{Checks, check_looking};
@@ -20,10 +21,13 @@ use super::purge::purge;
 use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::targets;
-use crate::broker::{Accuracies, ListedQueue, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Accuracies, Backend, BrokerFacts, ListedQueue, Publish, PublishOnce, Published, QueueStats, Survey, View,
+    Visitor,
+};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::contract::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
@@ -135,134 +139,178 @@ impl SqsBackend {
     }
 }
 
-impl BuiltinBackend for SqsBackend {
-    const FACTS: BrokerFacts = BrokerFacts {
-        needs_serial_publishing: |queue| Name::new(queue).is_fifo(),
-        // The batcher keeps the order of each group, unless a message fails.
-        max_unconfirmed: 1_000,
-        caveats: copy::caveats,
-        ..BrokerFacts::SQS
-    };
+impl Backend for SqsBackend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts {
+            needs_serial_publishing: |queue| Name::new(queue).is_fifo(),
+            // The batcher keeps the order of each group, unless a message fails.
+            orders_publishes: true,
+            max_unconfirmed: 1_000,
+            caveats: copy::caveats,
+            ..BrokerKind::SQS.facts
+        }
+    }
 
     /// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.
     fn explain(&self, error: Error) -> Error {
         if is_denial(&error) { error.with_transient(true) } else { error }
     }
 
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
-        let open = || async {
-            let queue = Queue::find(&self.connection, "open", queue).await?;
-            let deliveries = self.deliveries(queue, Checks::new(options, Settings::default()), options);
-            SqsDriver::new(deliveries, self.polls_long, is_tool).open().await
-        };
-        self.connection.at_startup(open).await
-    }
-
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        self.publisher.publish(queue, &message, delay.unwrap_or_default()).await
-    }
-
-    /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
-    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
-        // SQS confirms a duplicate like a new message.
-        self.publisher.publish_once(queue, &message, once.key()).await.map(|()| Published::Unknown)
-    }
-
-    async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {
-        self.publisher.copy(queue, &message, None).await
-    }
-
-    async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        Name::new(queue).check(CREATE)?;
-        if self.has_redrive_policy(queue).await? {
-            return Ok(());
-        }
-        targets::refuse_native_name(CREATE, queue)?;
-        Name::new(&dead_letter_queue(queue)).check(CREATE)
-    }
-
-    async fn create_queue(&self, queue: &str) -> Result<()> {
-        if self.has_redrive_policy(queue).await? {
-            return Ok(());
-        }
-        targets::refuse_native_name(CREATE, queue)?;
-        // If only the longer name of the dead-letter queue is refused, no queue is created.
-        self.create(&dead_letter_queue(queue)).await?;
-        self.create(queue).await
-    }
-
-    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
-        Ok(Name::new(queue).is_fifo().then_some(1))
-    }
-
-    async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.connection.note_creation(queue, false);
-        let deleted = async move {
-            let url = self.connection.url("delete queue", queue).await?;
-            let deleted = self.connection.call("delete queue", queue, Effect::Idempotent, |client| {
-                client.delete_queue().queue_url(&url).send()
-            });
-            deleted.await
-        };
-        match deleted.await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            deleted => deleted.map(drop),
-        }
-    }
-
-    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
-        Queue::find(&self.connection, "stats", queue).await?.stats().await
-    }
-
-    async fn survey(&self, view: View<'_>) -> Result<Survey> {
-        let stats = self.stats(view).await?;
-        Ok(Survey {
-            accuracies: Accuracies::APPROXIMATE,
-            hides_retries: stats.in_flight > Some(0),
-            ..stats.into()
+    fn source<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
+            let open = || async {
+                let queue = Queue::find(&self.connection, "open", queue).await?;
+                let deliveries = self.deliveries(queue, Checks::new(options, Settings::default()), options);
+                open_source(SqsDriver::new(deliveries, self.polls_long, is_tool)).await
+            };
+            self.connection.at_startup(open).await
         })
     }
 
-    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
-        purge(&Queue::find(&self.connection, "empty queue", queue).await?).await
+    fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.publisher.publish(queue, &message, delay.unwrap_or_default()).await })
     }
 
-    async fn ping(&self) -> Result<()> {
-        self.connection.ping("check health").await
+    /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
+    fn publish_once<'a>(
+        &'a self,
+        PublishOnce { queue, message, once }: PublishOnce<'a>,
+    ) -> BoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            // SQS confirms a duplicate like a new message.
+            self.publisher.publish_once(queue, &message, once.key()).await.map(|()| Published::Unknown)
+        })
     }
 
-    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        let queue = Queue::find(&self.connection, "browse", queue).await?;
-        let settings = queue.settings().await?;
-        check_looking(&queue, &settings.policy)?;
-        let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
-        let mut deliveries = Deliveries { only_reads: true, ..deliveries };
-        deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
-        browse::scan(&deliveries, visitor).await
+    fn republish<'a>(&'a self, View { queue, .. }: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.publisher.copy(queue, &message, None).await })
     }
 
-    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.connection).await
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            Name::new(queue).check(CREATE)?;
+            if self.has_redrive_policy(queue).await? {
+                return Ok(());
+            }
+            targets::refuse_native_name(CREATE, queue)?;
+            Name::new(&dead_letter_queue(queue)).check(CREATE)
+        })
     }
 
-    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
-        match async {
-            targets::to_read(&Queue::find(&self.connection, "find queue", queue).await?, options).await
-        }
-        .await
-        {
-            // Dead letters outlive their queue.
-            Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
-                target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
-                target => Ok(target),
-            },
-            found => found,
-        }
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if self.has_redrive_policy(queue).await? {
+                return Ok(());
+            }
+            targets::refuse_native_name(CREATE, queue)?;
+            // If only the longer name of the dead-letter queue is refused, no queue is created.
+            self.create(&dead_letter_queue(queue)).await?;
+            self.create(queue).await
+        })
     }
 
-    async fn close(&self) {
-        self.connection.close()
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { Ok(Name::new(queue).is_fifo().then_some(1)) })
+    }
+
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            BrokerKind::SQS.keying.check_creation(queue, max_per_key)?;
+            self.create_queue(queue).await.map(|()| Some(1))
+        })
+    }
+
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { BrokerKind::SQS.keying.check_conversion(queue, max_per_key) })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.connection.note_creation(queue, false);
+            let deleted = async move {
+                let url = self.connection.url("delete queue", queue).await?;
+                let deleted = self.connection.call("delete queue", queue, Effect::Idempotent, |client| {
+                    client.delete_queue().queue_url(&url).send()
+                });
+                deleted.await
+            };
+            match deleted.await {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                deleted => deleted.map(drop),
+            }
+        })
+    }
+
+    fn stats<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Queue::find(&self.connection, "stats", queue).await?.stats().await })
+    }
+
+    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move {
+            let stats = self.stats(view).await?;
+            Ok(Survey {
+                accuracies: Accuracies::APPROXIMATE,
+                hides_retries: stats.in_flight > Some(0),
+                ..stats.into()
+            })
+        })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { purge(&Queue::find(&self.connection, "empty queue", queue).await?).await })
+    }
+
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.connection.ping("check health"))
+    }
+
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let queue = Queue::find(&self.connection, "browse", queue).await?;
+            let settings = queue.settings().await?;
+            check_looking(&queue, &settings.policy)?;
+            let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
+            let mut deliveries = Deliveries { only_reads: true, ..deliveries };
+            deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
+            browse::scan(&deliveries, visitor).await
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(browse::list(&self.connection))
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            match async {
+                targets::to_read(&Queue::find(&self.connection, "find queue", queue).await?, options).await
+            }
+            .await
+            {
+                // Dead letters outlive their queue.
+                Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
+                    target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
+                    target => Ok(target),
+                },
+                found => found,
+            }
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.connection.close() })
     }
 }
 

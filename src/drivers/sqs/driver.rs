@@ -10,8 +10,7 @@ use super::order::Sorted;
 use super::queue::Policy;
 use super::receiver::SHORT_WAIT;
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::engine::{Action, Findings, Look};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
@@ -54,7 +53,7 @@ impl SqsDriver {
     }
 }
 
-impl BuiltinDriver for SqsDriver {
+impl Driver for SqsDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {

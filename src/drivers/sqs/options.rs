@@ -19,7 +19,6 @@ use super::publisher::Features;
 use crate::broker::Broker;
 use crate::connection::Tls;
 use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::backend::BuiltinBackend;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value};
 
@@ -83,7 +82,7 @@ impl Sqs {
     ///
     /// `Invalid` if the configuration has no region.
     pub fn broker(self) -> Result<Broker> {
-        self.backend().map(SqsBackend::into_broker)
+        self.backend().map(Broker::new)
     }
 
     fn backend(self) -> Result<SqsBackend> {
@@ -126,7 +125,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     if waits {
         backend.connection.wait_for_sqs().await?;
     }
-    Ok(backend.into_broker())
+    Ok(Broker::new(backend))
 }
 
 /// Completes the settings from the environment. The result has no HTTP client, because each session creates one.

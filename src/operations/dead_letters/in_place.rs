@@ -34,7 +34,7 @@ impl DeadLetters {
         if !copies.is_empty() {
             self.broker.warn_of(self.caveats(action).await, &self.queue);
         }
-        let (backend, clock) = (self.broker.only_builtin("delete messages")?, &*self.broker.clock());
+        let (view, clock) = (self.broker.view(&location.queue, &location.options)?, &*self.broker.clock());
         let (mut summary, mut copies) = (Summary { done: 0, ..found }, copies.into_iter());
         let mut pacer = Pacer::new(self.rate, clock.now());
         for batch in keys.chunks(if action == Action::Delete && self.rate.is_none() { BATCH } else { 1 }) {
@@ -45,7 +45,11 @@ impl DeadLetters {
             }
             summary.done += match copies.next() {
                 Some(message) => self.redrive_held(message, &batch[0], location).await?.into(),
-                None => backend.change(&location.queue, &location.options, Change::Delete, batch).await?,
+                None => {
+                    self.broker
+                        .call("delete messages", |backend| backend.change(view, Change::Delete, batch))
+                        .await?
+                }
             };
             (self.on_progress)(&summary);
         }
@@ -54,8 +58,8 @@ impl DeadLetters {
 
     /// Returns false if another run has taken the dead letter.
     async fn redrive_held(&self, message: Message, key: &Key, location: &Location) -> Result<bool> {
-        let backend = self.broker.only_builtin("redrive")?;
-        let hold = |step| backend.hold(&location.queue, &location.options, step, key);
+        let view = self.broker.view(&location.queue, &location.options)?;
+        let hold = |step| self.broker.call("redrive", move |backend| backend.hold(view, step, key));
         if !hold(Hold::Take).await? {
             return Ok(false);
         }

@@ -11,7 +11,7 @@ use super::filter::Verdict;
 use super::newest::Newest;
 use super::stock::Stock;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Accuracy, Key, Part, Visitor};
+use crate::broker::{Accuracy, Key, Part, Reach, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -196,8 +196,14 @@ impl DeadLetters {
         let selects_all =
             self.filter.is_empty() && !location.may_be_shared && action != Some(Action::Redrive);
         let limit = if selects_all || self.limit == 0 { self.limit } else { usize::MAX };
-        let visitor = Visitor::new(Part::Browsed, limit.min(self.sample.unwrap_or(usize::MAX)), &mut judge);
-        self.broker.backend("browse")?.scan(&location.queue, &location.options, visitor).await?;
+        let visitor = Visitor::new(
+            Part::Ready,
+            Reach::Browsed,
+            limit.min(self.sample.unwrap_or(usize::MAX)),
+            &mut judge,
+        );
+        let view = self.broker.view(&location.queue, &location.options)?;
+        self.broker.call("browse", |backend| backend.scan(view, visitor)).await?;
         if is_satisfied || summary.ended_early {
             return Ok(summary);
         }

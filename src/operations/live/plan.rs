@@ -340,12 +340,13 @@ impl Plan {
                     run.empty(messages.clone().ready(), count).await?;
                 }
                 Work::EmptyAtOnce(wait_queues) => {
-                    let backend = broker.only_builtin("empty queue")?;
+                    let plain = SourceOptions::default();
+                    let empty = |view| broker.call("empty queue", move |backend| backend.empty(view));
                     // In this order, a message whose delay ends meanwhile is not missed.
-                    for wait in wait_queues {
-                        backend.empty(&wait.name, &SourceOptions::default()).await?;
+                    for wait in wait_queues.iter() {
+                        empty(broker.view(&wait.name, &plain)?).await?;
                     }
-                    return backend.empty(queue, options).await.map(|()| count);
+                    return empty(broker.view(queue, options)?).await.map(|()| count);
                 }
                 Work::DeleteQueue => {
                     // Consumers can have created further wait queues since the plan.
@@ -377,12 +378,13 @@ impl Run<'_> {
 
     async fn change(&mut self, change: Change, keys: &[Key]) -> Result<()> {
         let WaitingMessages { broker, queue, options, .. } = &self.repair.messages;
+        let view = broker.view(queue, options)?;
         for batch in keys.chunks(BATCH) {
             if self.is_stopped() {
                 break;
             }
             self.done +=
-                broker.only_builtin("change messages")?.change(queue, options, change, batch).await?;
+                broker.call("change messages", |backend| backend.change(view, change, batch)).await?;
             (self.repair.on_progress)(self.done);
         }
         Ok(())

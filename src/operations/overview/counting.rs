@@ -181,7 +181,8 @@ impl Entry {
         if survey.stats.ready == 0 {
             return Ok(None);
         }
-        let oldest = broker.backend("stats")?.age_of_oldest(&self.queue.name, &self.options).await;
+        let view = broker.view(&self.queue.name, &self.options)?;
+        let oldest = broker.call("stats", |backend| backend.age_of_oldest(view)).await;
         Ok(optional(oldest, "the age of the oldest message")?.flatten())
     }
 
@@ -195,8 +196,7 @@ impl Entry {
 
     /// Reads the arguments of a RabbitMQ queue without the management API.
     async fn probe_purpose(&self, broker: &Broker) -> Result<Purpose> {
-        let Some(backend) = broker.builtin("stats")? else { return Ok(Purpose::Work) };
-        let limits = match backend.find_limits(&self.queue.name, &self.options).await {
+        let limits = match broker.removing_settings(&self.queue.name, &self.options).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Purpose::Log),
             limits => optional(limits, "the TTL of the queue")?.unwrap_or_default(),
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use windlass::clock::{Clock, SystemClock};
 use windlass::conformance::Harness;
-use windlass::engine::{Action, Driver, Engine};
+use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Capabilities;
 use windlass::{Error, ErrorKind, Message, MessageSource, Result};
@@ -105,29 +105,25 @@ impl<D: Driver<Token = u64>> Driver for Faulty<D> {
         self.driver.queue_name()
     }
 
-    fn system(&self) -> &'static str {
-        "faulty"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("faulty", self.server.capabilities())
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.server.capabilities()
-    }
-
-    async fn fetch(&self, mut max: usize) -> Result<Vec<(Message, Self::Token)>> {
+    async fn fetch(&self, mut request: Fetch) -> Result<Vec<(Message, Self::Token)>> {
         match self.server.fault {
             Fault::IsSlowAndIgnores(_) => SystemClock.sleep(Duration::from_millis(300)).await,
-            Fault::FetchesEverything => max = usize::MAX,
+            Fault::FetchesEverything => request = Fetch::new(usize::MAX),
             _ => {}
         }
         let deliver = |(message, delivery): (Message, u64)| {
             let id = message.id().to_owned();
             self.server.latest.lock().unwrap().insert(id.clone(), delivery);
             let uncounted =
-                if self.capabilities().exact_attempts { 0 } else { message.unsettled_deliveries() };
+                if self.server.capabilities().exact_attempts { 0 } else { message.unsettled_deliveries() };
             let attempt = message.attempt() + uncounted;
             (message.with_attempt(attempt), (delivery, id))
         };
-        Ok(self.driver.fetch(max).await?.into_iter().map(deliver).collect())
+        Ok(self.driver.fetch(request).await?.into_iter().map(deliver).collect())
     }
 
     async fn settle(&self, batch: &[(Self::Token, Action)]) -> Result<Vec<Result<()>>> {

@@ -9,7 +9,7 @@ use axum::{Extension, Router};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use reqwest::Method;
-use windlass::broker::{Backend, QueueStats};
+use windlass::broker::{Backend, BrokerFacts, Publish, QueueStats, View, Visitor};
 use windlass::dashboard::Dashboard;
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::overview::Overview;
@@ -220,17 +220,17 @@ async fn a_failed_job_shows_its_error() {
 struct Watched(Broker, Arc<AtomicU32>);
 
 impl Backend for Watched {
-    fn system(&self) -> &'static str {
-        "watched"
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts::new("watched")
     }
 
-    fn source<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+    fn source<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         self.1.fetch_add(1, Ordering::SeqCst);
         std::future::pending().boxed()
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.0.publish(queue, message).boxed()
+    fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        self.0.publish(request.queue, request.message).boxed()
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
@@ -241,13 +241,21 @@ impl Backend for Watched {
         self.0.delete_queue(queue).boxed()
     }
 
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        self.0.stats(queue).boxed()
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        self.0.stats(view.queue).boxed()
     }
 
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        self.1.fetch_add(limit.try_into().unwrap(), Ordering::SeqCst);
-        self.0.browse(queue, limit).boxed()
+    fn scan<'a>(&'a self, view: View<'a>, mut visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut messages = self.0.browse(view.queue, usize::MAX).await?.into_iter();
+            while visitor.wanted() > 0
+                && let Some(message) = messages.next()
+            {
+                self.1.fetch_add(1, Ordering::SeqCst);
+                visitor.visit(message);
+            }
+            Ok(())
+        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The ways in which brokers provide keyed queues, and the advice where they do not.
 
 use super::sqs;
+use crate::broker::refusals::{cannot_convert, cannot_key};
 use crate::error::{Error, ErrorKind, Result};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -20,7 +21,11 @@ pub(crate) enum Keying {
 
 impl Keying {
     /// Refuses a keyed queue that the broker cannot provide.
-    pub(crate) fn check(self, operation: &'static str, queue: &str, max_per_key: u32) -> Result<()> {
+    pub(crate) fn check_creation(self, queue: &str, max_per_key: u32) -> Result<()> {
+        self.check("create keyed queue", queue, max_per_key)
+    }
+
+    fn check(self, operation: &'static str, queue: &str, max_per_key: u32) -> Result<()> {
         let text = match self {
             Self::Groups if !sqs::is_fifo(queue) => {
                 "a standard SQS queue does not guarantee ordering; use a FIFO queue, whose name ends with \
@@ -34,16 +39,16 @@ impl Keying {
             Self::OtherProtocol => {
                 "keyed queues on RabbitMQ are not supported over AMQP 1.0; connect with `amqp://`"
             }
-            Self::None => {
-                "this broker does not support keyed queues; use `ordered_by` in a single process, or a \
-                 broker such as PostgreSQL (see `docs/ordering.md`)"
-            }
+            Self::None => return Err(cannot_key(queue)),
         };
         Err(unsupported(operation, text).with_context("queue", queue))
     }
 
     pub(crate) fn check_conversion(self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
         const OPERATION: &str = "convert queue";
+        if self == Self::None {
+            return Err(cannot_convert(queue));
+        }
         self.check(OPERATION, queue, max_per_key.unwrap_or(1))?;
         let text = match self {
             Self::Partitions => {
@@ -61,12 +66,6 @@ impl Keying {
             _ => return Ok(()),
         };
         Err(unsupported(OPERATION, text).with_context("queue", queue))
-    }
-
-    pub(crate) fn check_shared_limit(self, operation: &'static str) -> Result<()> {
-        let text = "this broker cannot store a shared rate limit; keep your queues here, and store the \
-                    limit in PostgreSQL, SQLite or Redis";
-        if self == Self::Stored { Ok(()) } else { Err(unsupported(operation, text)) }
     }
 }
 

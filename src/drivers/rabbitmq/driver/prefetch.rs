@@ -9,8 +9,7 @@ use lapin::options::BasicGetOptions;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::contract::driver::{BuiltinDriver, Credit};
-use crate::engine::Action;
+use crate::engine::{Action, Credit, Driver};
 use crate::error::{ErrorKind, Result};
 use crate::rabbitmq::client::count;
 use crate::rabbitmq::prefetch::{Reason, Replacement, Step};

@@ -6,9 +6,8 @@ use futures::future::join_all;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::rabbitmq_rules::{Wait, counted_for};
-use crate::engine::{Action, log};
+use crate::engine::{Action, Driver, log};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::LOG;

@@ -2,8 +2,8 @@ use std::time::{Duration, Instant};
 
 use super::{LONGEST_SURPLUS, PAUSE, Planner, Reason, SHORTAGE, Situation, Step};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::contract::driver::Credit;
 use crate::drivers::rabbitmq_rules::declaration::{Declaration, Version};
+use crate::engine::Credit;
 use crate::rabbitmq::acks::Acks;
 use crate::rabbitmq::profile::{Kind, Profile, Tenure};
 use crate::source::Prefetch;

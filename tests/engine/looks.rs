@@ -1,21 +1,16 @@
 //! The looks of the engine, on a driver whose broker a test can change.
 
-use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
-
-use super::{AsDriver, BuiltinDriver, Fetch, SourceFacts};
-use crate::clock::ControlledClock;
-use crate::codec::Raw;
-use crate::consumer::{Progress, QueueConsumer};
-use crate::engine::{Action, Engine, Findings, Look};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handler::{Context, HandlerError};
-use crate::message::Message;
-use crate::source::{Capabilities, Destination, Health, MessageSource};
+use windlass::clock::{ControlledClock, SystemClock};
+use windlass::codec::Raw;
+use windlass::consumer::Progress;
+use windlass::engine::{Action, Driver, Engine, Fetch, Findings, Look, SourceFacts};
+use windlass::source::{Capabilities, Health};
+use windlass::{Context, Error, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,46 +23,36 @@ struct Server {
     is_blocked: bool,
 }
 
-type Changing = Arc<Mutex<Server>>;
+struct Changing(Arc<Mutex<Server>>);
 
 fn fail(kind: Option<ErrorKind>) -> Result<()> {
     kind.map_or(Ok(()), |kind| Err(Error::new(kind, "test").with_message("the cause")))
 }
 
-impl BuiltinDriver for Changing {
+impl Driver for Changing {
     type Token = ();
 
     fn queue_name(&self) -> &str {
         "work"
     }
 
-    fn dead_letter_destination(&self, _: &Message) -> Destination {
-        Destination::Unknown
-    }
-
     fn facts(&self) -> SourceFacts {
-        let lost_connections = self.lock().unwrap().lost_connections;
-        SourceFacts { looks: true, lost_connections, ..SourceFacts::new("test", Capabilities::new()) }
+        let mut facts = SourceFacts::new("test", Capabilities::new());
+        facts.looks = true;
+        facts.lost_connections = self.0.lock().unwrap().lost_connections;
+        facts
     }
 
     async fn fetch(&self, _: Fetch) -> Result<Vec<(Message, ())>> {
-        fail(self.lock().unwrap().fetch_error).map(|()| Vec::new())
+        fail(self.0.lock().unwrap().fetch_error).map(|()| Vec::new())
     }
 
     async fn settle(&self, batch: &[((), Action)]) -> Result<Vec<Result<()>>> {
         Ok(vec![Ok(()); batch.len()])
     }
 
-    async fn wait(&self) {
-        pending().await
-    }
-
-    async fn close(&self) -> Result<()> {
-        Ok(())
-    }
-
     async fn look(&self, _: Look) -> Result<Findings> {
-        let mut server = self.lock().unwrap();
+        let mut server = self.0.lock().unwrap();
         server.looks += 1;
         let mut findings = Findings::default();
         if server.is_blocked {
@@ -79,16 +64,16 @@ impl BuiltinDriver for Changing {
 
 struct Idle {
     clock: ControlledClock,
-    server: Changing,
-    source: Arc<Engine<AsDriver<Changing>>>,
+    server: Arc<Mutex<Server>>,
+    source: Arc<Engine<Changing>>,
     receiving: Option<AbortOnDropHandle<()>>,
 }
 
 impl Idle {
     /// Returns a source that has waited for a message for 10 s.
     async fn start() -> Self {
-        let (clock, server) = (ControlledClock::new(), Changing::default());
-        let source = Engine::open(AsDriver(Arc::clone(&server)), Arc::new(clock.clone())).await;
+        let (clock, server) = (ControlledClock::new(), Arc::default());
+        let source = Engine::open(Changing(Arc::clone(&server)), Arc::new(clock.clone())).await;
         let source = Arc::new(source.unwrap());
         let receiver = Arc::clone(&source);
         let receiving = tokio::spawn(async move { while receiver.receive().await.is_err() {} });
@@ -157,6 +142,7 @@ async fn an_idle_consumer_is_stalled_from_the_look_that_finds_a_blockage_or_fail
 
 #[tokio::test]
 async fn a_failed_first_look_opens_no_source() {
-    let server = Changing::new(Server { look_error: Some(ErrorKind::Refused), ..Server::default() }.into());
-    assert_eq!(server.open().await.err().map(|error| error.kind()), Some(ErrorKind::Refused));
+    let server = Server { look_error: Some(ErrorKind::Refused), ..Server::default() };
+    let opened = Engine::open(Changing(Arc::new(server.into())), Arc::new(SystemClock)).await;
+    assert_eq!(opened.unwrap_err().kind(), ErrorKind::Refused);
 }

@@ -1,0 +1,147 @@
+//! The facts that a backend reports about its broker, and the requests that they rule out.
+
+use std::time::Duration;
+
+use super::{FindCaveats, LiveFacts};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Message, cannot_expire, refuse_expiration};
+use crate::queue::dead_letter_queue;
+use crate::source::{Body, SourceOptions};
+
+/// Takes an operation and a text, and returns an error if the broker cannot use the text.
+pub(crate) type CheckText = fn(&'static str, &str) -> Result<()>;
+
+/// The facts about a broker, as [`Backend::facts`](super::Backend::facts) returns them.
+///
+/// [`Broker`](super::Broker) refuses each request that they rule out. So a backend never gets a delay, an expiration or an
+/// option that it has not declared here. Start with [`new`](Self::new), and set the fields that differ:
+///
+/// ```
+/// use windlass::broker::BrokerFacts;
+///
+/// let mut facts = BrokerFacts::new("jobs");
+/// facts.has_delays = true;
+/// ```
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct BrokerFacts {
+    /// The OpenTelemetry name of the broker, such as `rabbitmq`.
+    pub system: &'static str,
+    /// True if the backend obeys [`Publish::delay`](super::Publish::delay). Default: false.
+    pub has_delays: bool,
+    /// The longest [expiration](Message::with_expiration) of a message. Default: `None`, so that no message can have one.
+    pub max_expiration: Option<Duration>,
+    /// The waiting messages that an operator can list. Default: [`LiveFacts::NONE`].
+    pub live: LiveFacts,
+    /// True if the backend obeys [`SourceOptions::dead_letter_queue`]. Default: false.
+    pub has_dead_letter_queues: bool,
+    /// True if the backend obeys [`SourceOptions::native_dead_letters`]. Default: false.
+    pub has_native_dead_letters: bool,
+    /// True if the backend obeys [`SourceOptions::group`]. Default: false.
+    pub has_groups: bool,
+    /// Returns true if the backend obeys this [`SourceOptions::body`]. Default: only for [`Body::Standard`].
+    pub has_body: fn(&Body) -> bool,
+    /// Returns true if the queue with this name promises an order that concurrent publishes would lose.
+    /// [`publish_all`](super::Broker::publish_all) and a redrive then await each publish. Default: false for all queues.
+    pub needs_serial_publishing: fn(&str) -> bool,
+    /// The number of messages that [`publish_all`](super::Broker::publish_all) publishes at once to any other queue.
+    /// Default: 4,096.
+    pub max_unconfirmed: usize,
+    /// True if `publish` keeps the order of concurrent calls until one fails. Only a redrive then needs serial publishing.
+    pub(crate) orders_publishes: bool,
+    /// The size from which a message keeps its order only if no other one is unconfirmed.
+    pub(crate) serial_size: Option<usize>,
+    /// True if dead letters can go to another broker.
+    pub(crate) has_dead_letter_brokers: bool,
+    /// Refuses a name that no queue can have.
+    pub(crate) check_name: CheckText,
+    /// Refuses a delay for a queue.
+    pub(crate) check_delay: fn(&str, Duration) -> Result<()>,
+    /// Refuses `publish_once` for a queue, or this window of a key.
+    pub(crate) check_window: fn(&str, Duration) -> Result<()>,
+    /// Refuses a message that is too large in any stored form. A driver also checks the exact size.
+    pub(crate) check_size: fn(&Message) -> Result<()>,
+    /// See [`Broker::caveats`](crate::Broker::caveats).
+    pub(crate) caveats: FindCaveats,
+}
+
+impl BrokerFacts {
+    /// Returns the facts of a broker with plain queues, and without options.
+    pub const fn new(system: &'static str) -> Self {
+        Self {
+            system,
+            has_delays: false,
+            max_expiration: None,
+            live: LiveFacts::NONE,
+            has_dead_letter_queues: false,
+            has_native_dead_letters: false,
+            has_groups: false,
+            has_body: |body| *body == Body::Standard,
+            needs_serial_publishing: |_| false,
+            max_unconfirmed: 4_096,
+            orders_publishes: false,
+            serial_size: None,
+            has_dead_letter_brokers: false,
+            check_name: |_, _| Ok(()),
+            check_delay: |_, _| Ok(()),
+            check_window: |_, _| Ok(()),
+            check_size: |_| Ok(()),
+            caveats: |_, _| Vec::new(),
+        }
+    }
+
+    /// Checks the size and the expiration of a message. The error names its destination, which is a `kind` such as `queue`.
+    pub(super) fn check_message(&self, message: &Message, kind: &'static str, name: &str) -> Result<()> {
+        (self.check_size)(message)
+            .and_then(|()| self.check_expiration(message))
+            .map_err(|error| error.with_context(kind, name))
+    }
+
+    /// Checks a message and its delay. In a wait queue, an expiration would end the delay early, and then be removed.
+    pub(super) fn check_delayed(&self, message: &Message, queue: &str, delay: Duration) -> Result<()> {
+        const OPERATION: &str = "publish after a delay";
+        if !self.has_delays {
+            let fix =
+                "publish without a delay, or choose a broker that supports delays (see `docs/brokers.md`)";
+            return Err(Error::new(ErrorKind::Unsupported, OPERATION).with_message(fix));
+        }
+        (self.check_delay)(queue, delay)?;
+        self.check_message(message, "queue", queue)?;
+        refuse_expiration(OPERATION, message, "a delayed message cannot have an expiration")
+            .map_err(|error| error.with_context("queue", queue))
+    }
+
+    /// Refuses an expiration that the broker would ignore or reject.
+    pub(super) fn check_expiration(&self, message: &Message) -> Result<()> {
+        let Some(expiration) = message.expiration() else { return Ok(()) };
+        let max = self.max_expiration.ok_or_else(cannot_expire)?;
+        if expiration <= max {
+            return Ok(());
+        }
+        let days = max.as_secs() / 86_400;
+        let text =
+            format!("the expiration of {expiration:?} is too long for the broker; use at most {days} days");
+        Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
+    }
+
+    /// Returns `Unsupported` for an option of a source that the broker does not have.
+    pub(super) fn check_options(&self, queue: &str, options: &SourceOptions) -> Result<()> {
+        let SourceOptions {
+            dead_letter_queue: chosen,
+            dead_letter_broker,
+            native_dead_letters,
+            discard_dead_letters,
+            group,
+            body,
+        } = options.clone();
+        options.refuse_beyond(&SourceOptions {
+            dead_letter_queue: chosen
+                .filter(|chosen| self.has_dead_letter_queues || *chosen == dead_letter_queue(queue)),
+            dead_letter_broker: dead_letter_broker.filter(|_| self.has_dead_letter_brokers),
+            native_dead_letters: native_dead_letters && self.has_native_dead_letters,
+            discard_dead_letters,
+            group: group.filter(|_| self.has_groups),
+            body: if (self.has_body)(&body) { body } else { Body::Standard },
+        })
+    }
+}

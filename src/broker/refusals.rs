@@ -1,0 +1,55 @@
+//! The errors for operations that a broker lacks. The memory broker returns the same ones when it imitates that broker.
+
+use super::Reservation;
+use crate::error::{Error, ErrorKind};
+use crate::topology::DECLARE;
+
+fn refusal(operation: &'static str, fix: &'static str) -> Error {
+    Error::new(ErrorKind::Unsupported, operation).with_message(fix)
+}
+
+pub(crate) fn unsupported(operation: &'static str) -> Error {
+    refusal(operation, "choose a broker that supports this operation (see `docs/brokers.md`)")
+}
+
+pub(crate) fn cannot_list() -> Error {
+    let fix = "pass the queue names explicitly; on RabbitMQ, you can set `Connector::management_api` instead";
+    refusal("list queues", fix)
+}
+
+pub(crate) fn cannot_route() -> Error {
+    let fix =
+        "publish directly to a queue, or choose a broker that supports exchanges (see `docs/brokers.md`)";
+    refusal("publish to an exchange", fix)
+}
+
+pub(crate) fn cannot_declare() -> Error {
+    refusal(
+        DECLARE,
+        "topologies require RabbitMQ with an `amqp://` URL; on other brokers, use `create_queue`",
+    )
+}
+
+pub(crate) fn cannot_deduplicate() -> Error {
+    let fix = "the broker does not support deduplication; use `publish` with a stable id, and skip duplicates in \
+               the handler with `windlass::inbox`";
+    refusal("publish once", fix)
+}
+
+pub(crate) fn cannot_key(queue: &str) -> Error {
+    let fix = "this broker does not support keyed queues; use `ordered_by` in a single process, or a broker such \
+               as PostgreSQL (see `docs/ordering.md`)";
+    refusal("create keyed queue", fix).with_context("queue", queue)
+}
+
+pub(crate) fn cannot_convert(queue: &str) -> Error {
+    let fix = "this broker cannot convert a queue; if it has keyed queues, create one with a new name, and otherwise \
+               use a broker such as PostgreSQL (see `docs/ordering.md`)";
+    refusal("convert queue", fix).with_context("queue", queue)
+}
+
+pub(crate) fn cannot_limit() -> Error {
+    let fix = "this broker cannot store a shared rate limit; keep your queues here, and store the limit in \
+               PostgreSQL, SQLite or Redis";
+    refusal(Reservation::OPERATION, fix)
+}

@@ -1,0 +1,82 @@
+//! The facts that a driver reports about its queue.
+
+use std::time::Duration;
+
+use crate::error::Error;
+use crate::source::{Capabilities, KeyFacts, RetryLimits};
+
+/// The facts about a queue and its broker, as [`Driver::facts`](super::Driver::facts) returns them.
+///
+/// Start with [`new`](Self::new), or in a wrapper with the facts of the inner driver, and set the fields that differ:
+///
+/// ```
+/// use windlass::engine::SourceFacts;
+/// use windlass::source::Capabilities;
+///
+/// let mut facts = SourceFacts::new("jobs", Capabilities::new());
+/// facts.largest_fetch = 10;
+/// ```
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct SourceFacts {
+    /// The OpenTelemetry name of the broker, such as `rabbitmq`.
+    pub system: &'static str,
+    /// The abilities of the broker. The length of the [lease](Capabilities::lease) can follow a setting of the broker. All
+    /// else must stay the same.
+    pub capabilities: Capabilities,
+    /// The limit of a keyed queue, and the state of its keys. Default: a plain queue.
+    pub keys: KeyFacts,
+    /// The number of messages that one fetch can take. Default: no limit.
+    pub largest_fetch: usize,
+    /// The number of fetches that may run at once. Default: 1.
+    ///
+    /// The engine adds fetches while each returns the [largest](Self::largest_fetch) number of messages. Their replies arrive
+    /// in any order, so it adds none until the source has had two callers of `receive` at once.
+    pub concurrent_fetches: usize,
+    /// True if the broker holds back the later messages of a key, so that fetches may run at once even for one caller.
+    /// Default: false.
+    pub fetches_keep_order: bool,
+    /// The longest time between two fetches from an empty queue. Default: 100 ms.
+    pub poll_interval: Duration,
+    /// How far ahead the engine fetches: it buffers as many messages as were received in this time. Default: 100 ms.
+    ///
+    /// Choose a time that is longer than a fetch. Otherwise, a fast consumer waits for the broker. The engine reads it again
+    /// after each [look](super::Driver::look).
+    pub prefetch_time: Duration,
+    /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
+    /// then repeats the failed actions for about 5 s. Default: false for all errors.
+    pub is_worth_repeating: fn(&Error) -> bool,
+    /// True if the engine must call [`look`](super::Driver::look). Default: false.
+    pub looks: bool,
+    /// The number of connections to the broker that were lost so far. When it grows, the engine looks again. Default: 0.
+    pub lost_connections: u64,
+    /// True if the [name of the queue](super::Driver::queue_name) is that of a topic, which dead letters then record.
+    /// Default: false.
+    pub is_subscriber: bool,
+    /// True if the queue has a single active consumer, and so promises an order.
+    pub(crate) has_single_consumer: bool,
+    pub(crate) retry_limits: RetryLimits,
+}
+
+impl SourceFacts {
+    /// Returns the facts of a plain queue that the engine polls.
+    #[inline]
+    pub fn new(system: &'static str, capabilities: Capabilities) -> Self {
+        Self {
+            system,
+            capabilities,
+            keys: KeyFacts::default(),
+            largest_fetch: usize::MAX,
+            concurrent_fetches: 1,
+            fetches_keep_order: false,
+            poll_interval: Duration::from_millis(100),
+            prefetch_time: Duration::from_millis(100),
+            is_worth_repeating: |_| false,
+            looks: false,
+            lost_connections: 0,
+            is_subscriber: false,
+            has_single_consumer: false,
+            retry_limits: RetryLimits::NONE,
+        }
+    }
+}
