@@ -8,7 +8,7 @@ inputs:
 runs:
   using: composite
   steps:
-    # The crate `public-api` must be able to read the JSON of this rustdoc.
+    # The checks read the JSON of this rustdoc, and pin the errors of this compiler.
     - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.95
       shell: bash
     - uses: Swatinem/rust-cache@v2

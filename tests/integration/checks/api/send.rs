@@ -1,4 +1,4 @@
-//! The futures of the released async functions are `Send`. Signatures do not show this, so the compiler checks it.
+//! The futures of the public async functions are `Send`. Signatures do not show this, so the compiler checks it.
 
 #![allow(dead_code)] // only compiled
 
