@@ -52,8 +52,6 @@ pub use message::Properties;
 pub use options::RabbitMq;
 pub(crate) use options::connect;
 
-pub use crate::connection::{ConnectionEvent, Tls};
-
 use self::backend::broker;
 
 const LOG: &str = "windlass::rabbitmq";

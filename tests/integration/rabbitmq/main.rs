@@ -46,7 +46,8 @@ mod tutorials;
 
 use std::sync::{Arc, Mutex};
 
-use windlass::rabbitmq::{Config, ConnectionEvent, RabbitMq};
+use windlass::connection::ConnectionEvent;
+use windlass::rabbitmq::{Config, RabbitMq};
 use windlass::{Broker, Error};
 use windlass_integration as support;
 

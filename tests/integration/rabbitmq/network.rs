@@ -9,7 +9,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, MutexGuard, OnceCell, watch};
 use windlass::clock::{Clock, SystemClock, within};
-use windlass::rabbitmq::{Config, ConnectionEvent, RabbitMq};
+use windlass::connection::ConnectionEvent;
+use windlass::rabbitmq::{Config, RabbitMq};
 use windlass::source::{Health, Nack};
 use windlass::{Broker, ErrorKind, Message};
 
