@@ -13,7 +13,7 @@ use super::Harness;
 use super::declared::{NO_CLOSE, NO_CUTS, has_close, has_extend, try_cut};
 use super::lease::Lease;
 use super::partitions::{hand_over, open_two, take_turns};
-use super::skips::{skip, skip_part};
+use super::skips::Case;
 pub(super) use super::stale::{
     a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
 };
@@ -27,7 +27,7 @@ use crate::message::{HeaderValue, Headers, Message};
 use crate::source::defaults::{Method, relies_on_defaults};
 use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
 
-pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let bodies = [Vec::new(), (0..=255).collect(), vec![0x61; 200_000]];
     for body in bodies {
@@ -38,7 +38,7 @@ pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
     }
 }
 
-pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let list = vec![HeaderValue::I32(1), HeaderValue::Text("a".into()), HeaderValue::Null];
     let table: Headers = [("inner", HeaderValue::I64(-1))].into_iter().collect();
@@ -67,7 +67,7 @@ pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: 
     let changed: Vec<_> =
         headers.iter().filter(|(_, value)| !harness.carries(value)).map(|(name, _)| name).collect();
     if !changed.is_empty() {
-        skip_part(&format!("the broker may change these types: {}", changed.join(", ")));
+        harness.skips.part(&format!("the broker may change these types: {}", changed.join(", ")));
     }
     send(harness, Message::new("").with_headers(headers.clone())).await;
     let check = |message: &Message| {
@@ -85,7 +85,7 @@ pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: 
     check(&retry(harness, &source, delivery).await);
 }
 
-pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &H) {
+pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let sent = Message::new("{}")
         .with_id("order-7")
@@ -99,12 +99,12 @@ pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &H) {
     assert_eq!(message.correlation_id(), "request-3");
 }
 
-pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
+pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let (actual, mut declared) = (source.capabilities(), harness.capabilities());
     // Harnesses that are older than this field cannot declare it.
     if actual.retries_overtake && !declared.retries_overtake {
-        skip_part("the harness does not declare `retries_overtake`");
+        harness.skips.part("the harness does not declare `retries_overtake`");
         declared.retries_overtake = true;
     }
     assert_eq!(actual, declared);
@@ -112,13 +112,13 @@ pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
     assert_eq!(source.health(), Health::Ready);
 }
 
-pub(super) async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &H) {
+pub(super) async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     expect_nothing(harness, &source).await;
     expect_empty(harness, &source).await;
 }
 
-pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     // Publishing a received message again resets its counts.
     send(harness, Message::new("").with_id("a").with_attempt(5).with_unsettled_deliveries(3)).await;
@@ -132,7 +132,7 @@ pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) 
     );
 }
 
-pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &H) {
+pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     let waiting = tokio::spawn({
         let source = Arc::clone(&source);
@@ -145,7 +145,7 @@ pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: 
     assert_eq!(waiting.await.expect("receive").id(), "a");
 }
 
-pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &H) {
+pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let ids = ids("m", 50);
     publish(harness, &ids).await;
@@ -154,7 +154,7 @@ pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &H) {
     }
 }
 
-pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &H) {
+pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &Case<H>) {
     let (source, sent) = (open(harness).await, ids("m", 20));
     publish(harness, &sent).await;
     let mut received = Vec::new();
@@ -169,7 +169,7 @@ pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harnes
     assert_eq!(received, sent);
 }
 
-pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
+pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -181,7 +181,7 @@ pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harne
     ack(&source, delivery).await;
 }
 
-pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &H) {
+pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -199,12 +199,12 @@ pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(har
     expect_empty(harness, &open(harness).await).await;
 }
 
-pub(super) async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &H) {
+pub(super) async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     share(harness, vec![source; 8]).await;
 }
 
-pub(super) async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
+pub(super) async fn two_sources_share_the_messages<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     if harness.capabilities().partitioned {
         take_turns(harness, &source, &other).await;
@@ -214,7 +214,7 @@ pub(super) async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
 }
 
 /// Checks that each message is received once, and that each of `sources` receives some.
-async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
+async fn share<H: Harness>(harness: &Case<H>, sources: Vec<Source>) {
     let ids = ids("m", 200);
     publish(harness, &ids).await;
     let (received, mut arrived) = tokio::sync::mpsc::channel(ids.len());
@@ -247,7 +247,7 @@ async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
     receivers.shutdown().await;
 }
 
-pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) {
+pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &Case<H>) {
     let slow = open(harness).await;
     // Only the receivers of one source can share a partition.
     let fast = if harness.capabilities().partitioned { Arc::clone(&slow) } else { open(harness).await };
@@ -266,9 +266,9 @@ pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(ha
     expect_all(&fast, &missing).await;
 }
 
-pub(super) async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &H) {
+pub(super) async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     let mut missing = Vec::new();
     for (round, id) in ids("m", 20).into_iter().enumerate() {
         publish(harness, [&id]).await;
@@ -296,23 +296,23 @@ async fn poll_and_drop<F: Future + Unpin>(mut future: F, polls: usize) -> Option
     None
 }
 
-pub(super) async fn an_acked_message_never_returns<H: Harness>(harness: &H) {
+pub(super) async fn an_acked_message_never_returns<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     ack(&source, next(&source, "a").await).await;
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &H) {
+pub(super) async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     drop(source.ack(next(&source, "a").await.receipt));
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: &H) {
+pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a", "b", "c"]).await;
     let (a, b, c) = (next(&source, "a").await, next(&source, "b").await, next(&source, "c").await);
     ack(&source, b).await;
@@ -326,9 +326,9 @@ pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: 
     expect_empty(harness, &other).await;
 }
 
-pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
+pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a", "b"]).await;
     let (a, b) = (next(&source, "a").await, next(&source, "b").await);
     drop(source.ack(a.receipt));
@@ -339,13 +339,13 @@ pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H)
     expect_empty(harness, &open(harness).await).await;
 }
 
-pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
+pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let a = next(&source, "a").await;
     if a.receipt.has_token() || relies_on_defaults(&*source) {
-        return skip("the source is not required to recognize its own receipts");
+        return harness.skips.all("the source is not required to recognize its own receipts");
     }
     release(&source).await;
     if harness.capabilities().partitioned {
@@ -366,16 +366,16 @@ pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H
     ack(&other, lease.next(&other, "a").await).await;
 }
 
-pub(super) async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     nack(&source, next(&source, "a").await, Nack::requeue_now("test")).await;
     let delivery = lease.next(&source, "a").await;
     expect_first_attempt(harness, &delivery);
 }
 
-pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harness>(harness: &H) {
+pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["acked", "acked again", "dead", "requeued", "retried", "postponed"]).await;
     let acked = next(&source, "acked").await;
@@ -403,43 +403,43 @@ pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harne
     assert_eq!(only_dead_letter(harness).await.id(), "dead");
 }
 
-fn expect_first_attempt<H: Harness>(harness: &H, delivery: &Delivery) {
+fn expect_first_attempt<H: Harness>(harness: &Case<H>, delivery: &Delivery) {
     if harness.capabilities().exact_attempts {
         assert_eq!(delivery.message.attempt(), 1, "the attempt has changed");
     } else {
-        skip_part("the broker counts each delivery as an attempt");
+        harness.skips.part("the broker counts each delivery as an attempt");
     }
 }
 
-pub(super) async fn a_retry_is_the_next_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_retry_is_the_next_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let mut lease = Lease::from_now(&source);
+    let mut lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let mut delivery = next(&source, "a").await;
     for attempt in 2..=5 {
-        let next_lease = Lease::from_now(&source);
+        let next_lease = Lease::from_now(harness, &source);
         nack(&source, delivery, Nack::retry("test")).await;
         (delivery, lease) = (lease.next(&source, "a").await, next_lease);
         assert_eq!(delivery.message.attempt(), attempt, "the retry has the wrong attempt");
     }
 }
 
-pub(super) async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &H) {
+pub(super) async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let mut lease = Lease::from_now(&source);
+    let mut lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let mut delivery = next(&source, "a").await;
     for attempt in 2..=3 {
         let due = source.clock().now() + harness.delay_unit();
         nack(&source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
         delivery = next_at(harness, &source, lease, due).await;
-        lease = Lease::from_now(&source);
+        lease = Lease::from_now(harness, &source);
         assert_eq!(delivery.message.attempt(), attempt, "the retry has the wrong attempt");
     }
 }
 
 /// Receives the message `a`, whose delay ends at `due`, and checks that it does not arrive much earlier.
-async fn next_at<H: Harness>(harness: &H, source: &Source, lease: Lease, due: Instant) -> Delivery {
+async fn next_at<H: Harness>(harness: &Case<H>, source: &Source, lease: Lease<'_>, due: Instant) -> Delivery {
     let arrival = async {
         // An exact attempt shows that the retry returned the message, and not the end of its lease.
         let is_exact = harness.capabilities().exact_attempts;
@@ -451,7 +451,7 @@ async fn next_at<H: Harness>(harness: &H, source: &Source, lease: Lease, due: In
     delivery
 }
 
-pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &H) {
+pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &Case<H>) {
     let (source, unit) = (open(harness).await, harness.delay_unit());
     publish(harness, ["long", "short", "other"]).await;
     let (long, short) = (next(&source, "long").await, next(&source, "short").await);
@@ -464,9 +464,9 @@ pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harnes
     expect_nothing(harness, &source).await;
 }
 
-pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
+pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
     let due = source.clock().now() + harness.delay_unit();
@@ -476,15 +476,17 @@ pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
     assert_eq!(next_at(harness, &source, lease, due).await.message.attempt(), 2);
 }
 
-pub(super) async fn a_retried_message_is_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn a_retried_message_is_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     send(harness, sample()).await;
     expect_sample(&retry(harness, &source, next(&source, "a").await).await);
 }
 
-pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_attempt<H: Harness>(
+    harness: &Case<H>,
+) {
     let mut source = open(harness).await;
-    let mut lease = Lease::from_now(&source);
+    let mut lease = Lease::from_now(harness, &source);
     send(harness, sample()).await;
     let mut delivery = next(&source, "a").await;
     for changes_source in [false, true] {
@@ -495,7 +497,7 @@ pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_atte
             source = open(harness).await;
         }
         delivery = next_at(harness, &source, lease, due).await;
-        lease = Lease::from_now(&source);
+        lease = Lease::from_now(harness, &source);
         expect_sample(&delivery.message);
         expect_first_attempt(harness, &delivery);
         assert_eq!(
@@ -507,7 +509,7 @@ pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_atte
 }
 
 /// Retries a first attempt after a delay, and returns the second one.
-async fn retry<H: Harness>(harness: &H, source: &Source, delivery: Delivery) -> Message {
+async fn retry<H: Harness>(harness: &Case<H>, source: &Source, delivery: Delivery) -> Message {
     nack(source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
     harness.pass(harness.delay_unit()).await;
     let message = receive(source).await.message;
@@ -535,7 +537,7 @@ fn expect_sample(message: &Message) {
     assert_eq!(message.correlation_id(), sent.correlation_id());
 }
 
-pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
+pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     nack(&source, next(&source, "a").await, Nack::dead_letter("test")).await;
@@ -543,7 +545,7 @@ pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &H) {
+pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     send(harness, sample()).await;
     nack(&source, next(&source, "a").await, Nack::retry("first")).await;
@@ -561,8 +563,8 @@ pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harn
 
 const NO_LEASES: &str = "the broker does not use leases";
 
-pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
-    let Some(lease) = harness.capabilities().lease else { return skip(NO_LEASES) };
+pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &Case<H>) {
+    let Some(lease) = harness.capabilities().lease else { return harness.skips.all(NO_LEASES) };
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let _held = next(&source, "a").await;
@@ -573,9 +575,9 @@ pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &
     expect_first_attempt(harness, &delivery);
 }
 
-pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
+pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_none() {
-        skip_part(NO_LEASES);
+        harness.skips.part(NO_LEASES);
     }
     let source = open(harness).await;
     publish(harness, ["a"]).await;
@@ -589,9 +591,9 @@ pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H)
 }
 
 /// The source knows from its clock that the lease is over. In the cases of [`super::stale`], only the driver knows.
-pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &H) {
+pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_none() {
-        return skip(NO_LEASES);
+        return harness.skips.all(NO_LEASES);
     }
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
@@ -603,13 +605,13 @@ pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Har
     expect_all(&source, &["a".into(), "b".into()]).await;
 }
 
-pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) {
+pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let ids = ids("m", 20);
     publish(harness, &ids).await;
     let _held = (receive(&source).await, receive(&source).await);
     if !try_cut(harness).await {
-        return skip(NO_CUTS);
+        return harness.skips.all(NO_CUTS);
     }
     pass_lease(harness).await;
     publish(harness, ["later"]).await;
@@ -630,15 +632,15 @@ pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) 
     assert!(acked > 0, "no ack succeeded after the connection was lost");
 }
 
-pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
+pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_some() {
-        return skip("a delivery with a lease can outlive its connection");
+        return harness.skips.all("a delivery with a lease can outlive its connection");
     }
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
     if !try_cut(harness).await {
-        return skip(NO_CUTS);
+        return harness.skips.all(NO_CUTS);
     }
     if harness.capabilities().partitioned {
         assert!(
@@ -655,16 +657,16 @@ pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
 const NOT_COUNTED: &str = "the broker does not count unsettled deliveries";
 
 /// By default, RabbitMQ deletes a message after 20 unsettled deliveries, so its queues need a higher limit.
-pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &H) {
+pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &Case<H>) {
     if !harness.counts_unsettled() {
-        skip_part(NOT_COUNTED);
+        harness.skips.part(NOT_COUNTED);
     }
     publish(harness, ["a"]).await;
     for round in 0..25 {
         let source = open(harness).await;
         let delivery = next(&source, "a").await;
         if round > 0 && delivery.message.unsettled_deliveries() == 0 && relies_on_defaults(&*source) {
-            skip_part(NOT_COUNTED);
+            harness.skips.part(NOT_COUNTED);
         } else if harness.counts_unsettled() {
             assert_eq!(delivery.message.unsettled_deliveries(), round);
         }
@@ -676,21 +678,21 @@ pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harn
             continue;
         }
         if !try_cut(harness).await {
-            return skip(NO_CUTS);
+            return harness.skips.all(NO_CUTS);
         }
         pass_lease(harness).await;
         hand_over(&source).await;
     }
 }
 
-pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
+pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &Case<H>) {
     // Only the release can return the messages of an ordered source. Others also return after a while.
     for ordered in [false, true] {
         let (source, other) = open_two(harness).await;
         source.set_prefetch(Prefetch::default().with_ordered(ordered));
         let ids = ids(if ordered { "b" } else { "a" }, 100);
         publish(harness, &ids).await;
-        let lease = Lease::from_now(&source);
+        let lease = Lease::from_now(harness, &source);
         // A fast consumer prefetches.
         for id in &ids[..50] {
             drop(source.ack(next(&source, id).await.receipt));
@@ -706,7 +708,7 @@ pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &H)
     }
 }
 
-pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &H) {
+pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     let delivery = next(&source, "a").await;
@@ -716,10 +718,10 @@ pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness
     expect_empty(harness, &source).await;
 }
 
-pub(super) async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     for id in ids("m", 10) {
-        let lease = Lease::from_now(&source);
+        let lease = Lease::from_now(harness, &source);
         let receive = tokio::spawn({
             let source = Arc::clone(&source);
             async move {
@@ -746,28 +748,28 @@ pub(super) async fn releasing_during_a_fetch_returns_its_message<H: Harness>(har
 }
 
 /// Receives a message with a new source. Then closes that source, so that it does not prefetch the next message.
-async fn expect_returned<H: Harness>(harness: &H, lease: Lease, id: &str) {
+async fn expect_returned<H: Harness>(harness: &Case<H>, lease: Lease<'_>, id: &str) {
     let other = open(harness).await;
     ack(&other, lease.next(&other, id).await).await;
     close(&other).await;
 }
 
-pub(super) async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     end_during_a_fetch(harness, async |source| close(&source).await).await;
 }
 
-pub(super) async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     end_during_a_fetch(harness, async |source| drop(source)).await;
 }
 
 /// Ends a source while it fetches, and checks that another one gets the message without waiting for a lease.
-async fn end_during_a_fetch<H: Harness>(harness: &H, end: impl AsyncFn(Source)) {
+async fn end_during_a_fetch<H: Harness>(harness: &Case<H>, end: impl AsyncFn(Source)) {
     for round in 0..10 {
         let source = open(harness).await;
         if !has_close(harness, &source).await {
-            return skip(NO_CLOSE);
+            return harness.skips.all(NO_CLOSE);
         }
-        let lease = Lease::from_now(&source);
+        let lease = Lease::from_now(harness, &source);
         let id = format!("m{round}");
         let fetching = async {
             if let Poll::Ready(Err(error)) = futures::poll!(source.receive()) {
@@ -789,12 +791,12 @@ async fn end_during_a_fetch<H: Harness>(harness: &H, end: impl AsyncFn(Source)) 
     }
 }
 
-pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
+pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     if !has_close(harness, &source).await {
-        return skip(NO_CLOSE);
+        return harness.skips.all(NO_CLOSE);
     }
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a", "b"]).await;
     let (a, b) = (next(&source, "a").await, next(&source, "b").await);
     let waiting = tokio::spawn({
@@ -819,12 +821,12 @@ pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) 
     lease.expect_all(&open(harness).await, &["a".into(), "b".into()]).await;
 }
 
-pub(super) async fn a_source_can_be_closed_several_times<H: Harness>(harness: &H) {
+pub(super) async fn a_source_can_be_closed_several_times<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     if !has_close(harness, &source).await {
-        return skip(NO_CLOSE);
+        return harness.skips.all(NO_CLOSE);
     }
-    let lease = Lease::from_now(&source);
+    let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let _held = next(&source, "a").await;
     tokio::join!(close(&source), close(&source));

@@ -2,22 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-use super::skips::skip_part;
+use super::skips::{Case, Skips};
 use super::steps::{Source, ack, cross_off, expect_id, receive};
 use crate::clock::{LONGEST_WAIT, after, within};
 use crate::source::Delivery;
 
 /// The time in which no lease can end. Its methods receive messages that must arrive within that time.
 #[derive(Clone, Copy)]
-pub(super) struct Lease {
+pub(super) struct Lease<'a> {
+    skips: &'a Skips,
     start: Instant,
     length: Duration,
 }
 
-impl Lease {
+impl<'a> Lease<'a> {
     /// Covers the messages that are fetched from now on.
-    pub(super) fn from_now(source: &Source) -> Self {
-        Self { start: source.clock().now(), length: source.capabilities().lease.unwrap_or(LONGEST_WAIT) }
+    pub(super) fn from_now<H>(harness: &'a Case<H>, source: &Source) -> Self {
+        Self {
+            skips: &harness.skips,
+            start: source.clock().now(),
+            length: source.capabilities().lease.unwrap_or(LONGEST_WAIT),
+        }
     }
 
     /// Returns the time until shortly before the end, because the broker may round a lease down.
@@ -28,7 +33,7 @@ impl Lease {
     /// Reports a skip if the end of the lease could explain what the case has seen.
     pub(super) fn report_if_over(self, source: &Source) {
         if self.left(source).is_zero() {
-            skip_part("the lease expired during the case; configure a longer lease in the harness");
+            self.skips.part("the lease expired during the case; configure a longer lease in the harness");
         }
     }
 

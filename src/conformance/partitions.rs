@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Harness;
 use super::declared::{NO_CUTS, try_cut};
-use super::skips::skip_part;
+use super::skips::Case;
 use super::steps::{
     Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
     receive_again,
@@ -12,7 +12,7 @@ use super::steps::{
 use crate::source::{Delivery, Nack};
 
 /// Opens two sources for an empty queue. If the queue has a partition, the first source owns it.
-pub(super) async fn open_two<H: Harness>(harness: &H) -> (Source, Source) {
+pub(super) async fn open_two<H: Harness>(harness: &Case<H>) -> (Source, Source) {
     let (first, second) = (open(harness).await, open(harness).await);
     if !harness.capabilities().partitioned {
         return (first, second);
@@ -23,7 +23,10 @@ pub(super) async fn open_two<H: Harness>(harness: &H) -> (Source, Source) {
     if Arc::ptr_eq(owner, &first) { (first, second) } else { (second, first) }
 }
 
-async fn receive_from_owner<'a, H: Harness>(harness: &H, [a, b]: [&'a Source; 2]) -> (&'a Source, Delivery) {
+async fn receive_from_owner<'a, H: Harness>(
+    harness: &Case<H>,
+    [a, b]: [&'a Source; 2],
+) -> (&'a Source, Delivery) {
     tokio::select! {
         delivery = receive_again(harness, a) => (a, delivery),
         delivery = receive_again(harness, b) => (b, delivery),
@@ -40,7 +43,7 @@ pub(super) async fn hand_over(owner: &Source) {
 /// Opens a source that gets the messages of the queue, while `owner` stays open. The queue must not be empty.
 ///
 /// Returns `owner` if the broker never moves its partition.
-pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source {
+pub(super) async fn take_over<H: Harness>(harness: &Case<H>, owner: &Source) -> Source {
     let other = open(harness).await;
     if !harness.capabilities().partitioned {
         return other;
@@ -53,7 +56,7 @@ pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source
             return other;
         }
     }
-    skip_part(
+    harness.skips.part(
         "could not test a takeover, because the broker kept assigning the partition to the same source",
     );
     close(&other).await;
@@ -61,7 +64,7 @@ pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source
 }
 
 /// Checks that only the owner receives messages, and that the next owner gets exactly the unsettled ones, in order.
-pub(super) async fn take_turns<H: Harness>(harness: &H, owner: &Source, other: &Source) {
+pub(super) async fn take_turns<H: Harness>(harness: &Case<H>, owner: &Source, other: &Source) {
     let ids = ids("m", 100);
     publish(harness, &ids).await;
     expect_nothing(harness, other).await;

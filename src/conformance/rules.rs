@@ -4,7 +4,7 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 
-use super::skips::reporting_skips;
+use super::skips::{Case, Skips};
 use super::steps::soon;
 use super::{Harness, cases};
 use crate::error::panic_text;
@@ -141,19 +141,26 @@ macro_rules! __conformance_run {
         /// Runs one case. Panics if the source breaks the rule, or if a step of the harness fails.
         pub async fn run<H: Harness>(case: &'static str) {
             let harness = soon("setting up", H::set_up(case)).await.expect("set up");
+            let harness = Case { harness, skips: Skips::default() };
             let checks = async {
                 match case {
                     $(stringify!($case) => explained($rule, Box::pin(cases::$case(&harness))).await,)+
                     _ => panic!("there is no case {case}"),
                 }
             };
-            reporting_skips::<H>(case, Box::pin(checks)).await;
-            soon("tearing down", harness.tear_down()).await.expect("tear down");
+            Box::pin(checks).await;
+            finish(case, harness).await;
         }
     };
 }
 
 crate::__conformance_cases!(__conformance_run);
+
+/// Reports the skips of a case that has passed, and deletes its queue.
+pub(super) async fn finish<H: Harness>(case: &str, Case { harness, skips }: Case<H>) {
+    skips.report::<H>(case);
+    soon("tearing down", harness.tear_down()).await.expect("tear down");
+}
 
 /// Adds the rule to the panic of a case.
 async fn explained(rule: &str, checks: impl Future<Output = ()>) {

@@ -1,34 +1,47 @@
-//! Reports the checks that a case could not run.
+//! Collects and reports the checks that a case could not run.
 
 use std::any::type_name;
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{Write, stderr};
+use std::ops::Deref;
 
-tokio::task_local! {
-    /// The extent and the reason of each skip in the running case.
-    static SKIPS: RefCell<BTreeSet<(&'static str, String)>>;
+use parking_lot::Mutex;
+
+/// The extent and the reason of each skip in one case.
+#[derive(Default)]
+pub(super) struct Skips(Mutex<BTreeSet<(&'static str, String)>>);
+
+impl Skips {
+    /// Notes that the case does not apply.
+    pub(super) fn all(&self, reason: &str) {
+        self.0.lock().insert(("skipped", reason.to_owned()));
+    }
+
+    /// Notes that one check of the case does not apply.
+    pub(super) fn part(&self, reason: &str) {
+        self.0.lock().insert(("partly skipped", reason.to_owned()));
+    }
+
+    /// Prints the skips of a case on the harness `H`.
+    pub(super) fn report<H>(self, case: &str) {
+        for (extent, reason) in self.0.into_inner() {
+            // The test runner would hide `eprintln!`, and may have printed a part of a line.
+            let line = format!("\n{extent}: {case} on {}: {reason}\n", type_name::<H>());
+            stderr().write_all(line.as_bytes()).expect("report a skipped case");
+        }
+    }
 }
 
-/// Notes that the case does not apply.
-pub(super) fn skip(reason: &str) {
-    SKIPS.with(|skips| skips.borrow_mut().insert(("skipped", reason.to_owned())));
+/// The harness of a running case, with its skips.
+pub(super) struct Case<H> {
+    pub(super) harness: H,
+    pub(super) skips: Skips,
 }
 
-/// Notes that one check of the case does not apply.
-pub(super) fn skip_part(reason: &str) {
-    SKIPS.with(|skips| skips.borrow_mut().insert(("partly skipped", reason.to_owned())));
-}
+impl<H> Deref for Case<H> {
+    type Target = H;
 
-/// Runs a case on the harness `H`, and prints its skips.
-pub(super) async fn reporting_skips<H>(case: &str, checks: impl Future<Output = ()>) {
-    let skips = SKIPS.scope(RefCell::default(), async {
-        checks.await;
-        SKIPS.with(RefCell::take)
-    });
-    for (extent, reason) in skips.await {
-        // The test runner would hide `eprintln!`, and may have printed a part of a line.
-        let line = format!("\n{extent}: {case} on {}: {reason}\n", type_name::<H>());
-        stderr().write_all(line.as_bytes()).expect("report a skipped case");
+    fn deref(&self) -> &H {
+        &self.harness
     }
 }

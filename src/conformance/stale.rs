@@ -11,7 +11,7 @@ use super::Harness;
 use super::declared::{NO_CUTS, has_extend, try_cut};
 use super::lease::Lease;
 use super::partitions::take_over;
-use super::skips::skip;
+use super::skips::Case;
 use super::steps::{
     Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next,
     only_dead_letter, open, publish, receive_again, release, soon,
@@ -30,11 +30,11 @@ const ACTIONS: [(&str, Act); 5] = [
     ("an extension", |source, receipt| source.extend(&receipt)),
 ];
 
-pub(super) async fn a_delivery_that_arrived_again_is_stale<H: Harness>(harness: &H) {
+pub(super) async fn a_delivery_that_arrived_again_is_stale<H: Harness>(harness: &Case<H>) {
     settle_late(harness, Successor::SameSource).await;
 }
 
-pub(super) async fn a_delivery_that_another_source_took_over_is_stale<H: Harness>(harness: &H) {
+pub(super) async fn a_delivery_that_another_source_took_over_is_stale<H: Harness>(harness: &Case<H>) {
     settle_late(harness, Successor::OtherSource).await;
 }
 
@@ -44,9 +44,9 @@ enum Successor {
     OtherSource,
 }
 
-async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
+async fn settle_late<H: Harness>(harness: &Case<H>, successor: Successor) {
     let source = open(harness).await;
-    let (lease, ids) = (Lease::from_now(&source), ids("m", ACTIONS.len()));
+    let (lease, ids) = (Lease::from_now(harness, &source), ids("m", ACTIONS.len()));
     publish(harness, &ids).await;
     let mut stale = Vec::new();
     for id in &ids {
@@ -55,7 +55,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
     let can_extend = harness.capabilities().lease.is_some() || has_extend(&source, &stale[0]);
     release(&source).await;
     if !take_back(harness).await {
-        return skip(if harness.capabilities().lease.is_some() {
+        return harness.skips.all(if harness.capabilities().lease.is_some() {
             "the harness does not implement `end_leases`"
         } else {
             NO_CUTS
@@ -87,7 +87,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
 }
 
 /// Lets the broker return all messages in flight to the queue. Returns false if the harness cannot do that.
-async fn take_back<H: Harness>(harness: &H) -> bool {
+async fn take_back<H: Harness>(harness: &Case<H>) -> bool {
     if harness.capabilities().lease.is_none() {
         return try_cut(harness).await;
     }
@@ -110,7 +110,7 @@ async fn expect_refused(source: &Source, receipt: Receipt, (what, act): (&str, A
 }
 
 /// Checks that the queue and its dead-letter queue are empty.
-async fn expect_no_copies<H: Harness>(harness: &H, source: &Source) {
+async fn expect_no_copies<H: Harness>(harness: &Case<H>, source: &Source) {
     expect_empty(harness, source).await;
     // A broker may move dead letters in the background, so an empty list would prove nothing.
     publish(harness, ["dead"]).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Harness;
 use super::declared::{NO_CUTS, has_close, try_cut};
-use super::skips::skip_part;
+use super::skips::Case;
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -21,20 +21,20 @@ pub(super) async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
 }
 
 /// Opens a source as a consumer or a stream sees it.
-pub(super) async fn open<H: Harness>(harness: &H) -> Source {
+pub(super) async fn open<H: Harness>(harness: &Case<H>) -> Source {
     let source = soon("opening a source", harness.source()).await.expect("open a source");
     adapt(source)
 }
 
 /// Publishes a message for each id, with the id as its body.
-pub(super) async fn publish<H: Harness>(harness: &H, ids: impl IntoIterator<Item = impl Into<String>>) {
+pub(super) async fn publish<H: Harness>(harness: &Case<H>, ids: impl IntoIterator<Item = impl Into<String>>) {
     for id in ids {
         let id = id.into();
         send(harness, Message::new(id.clone()).with_id(id)).await;
     }
 }
 
-pub(super) async fn send<H: Harness>(harness: &H, message: Message) {
+pub(super) async fn send<H: Harness>(harness: &Case<H>, message: Message) {
     soon("publishing", harness.publish(message)).await.expect("publish");
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn close(source: &Source) {
 }
 
 /// Checks that no message arrives for a while.
-pub(super) async fn expect_nothing<H: Harness>(harness: &H, source: &Source) {
+pub(super) async fn expect_nothing<H: Harness>(harness: &Case<H>, source: &Source) {
     tokio::select! {
         biased;
         received = source.receive() => panic!("received {received:?}, expected nothing"),
@@ -83,7 +83,7 @@ pub(super) async fn expect_nothing<H: Harness>(harness: &H, source: &Source) {
 }
 
 /// Waits until the broker delivers unsettled messages of lost sources again.
-pub(super) async fn pass_lease<H: Harness>(harness: &H) {
+pub(super) async fn pass_lease<H: Harness>(harness: &Case<H>) {
     if let Some(lease) = harness.capabilities().lease {
         harness.pass(lease + harness.delay_unit()).await;
     }
@@ -101,19 +101,19 @@ pub(super) fn ids(prefix: &str, count: usize) -> Vec<String> {
 /// Checks that the queue has no message for `source`, which must be the only one that fetches.
 ///
 /// A source that is still connecting also receives nothing. So it first has to receive a new message.
-pub(super) async fn expect_empty<H: Harness>(harness: &H, source: &Source) {
+pub(super) async fn expect_empty<H: Harness>(harness: &Case<H>, source: &Source) {
     publish(harness, ["last"]).await;
     ack(source, next(source, "last").await).await;
     expect_nothing(harness, source).await;
 }
 
 /// Closes the source, and checks that no message returns, even after a lease.
-pub(super) async fn expect_gone<H: Harness>(harness: &H, source: &Source) {
+pub(super) async fn expect_gone<H: Harness>(harness: &Case<H>, source: &Source) {
     close(source).await;
     let returns_unsettled =
         harness.capabilities().lease.is_some() || has_close(harness, source).await || try_cut(harness).await;
     if !returns_unsettled {
-        skip_part(NO_CUTS);
+        harness.skips.part(NO_CUTS);
     }
     pass_lease(harness).await;
     expect_empty(harness, &open(harness).await).await;
@@ -136,7 +136,7 @@ pub(super) fn cross_off(missing: &mut Vec<String>, delivery: &Delivery) {
 }
 
 /// Receives a message from a source that may report a lost connection while it reconnects.
-pub(super) async fn receive_again<H: Harness>(harness: &H, source: &Source) -> Delivery {
+pub(super) async fn receive_again<H: Harness>(harness: &Case<H>, source: &Source) -> Delivery {
     let mut errors = 0;
     loop {
         match soon("receiving", source.receive()).await {
@@ -153,7 +153,7 @@ pub(super) fn expect_lost(error: &Error) {
     assert!(error.kind() == ErrorKind::Stale || error.is_transient(), "expected a lost connection: {error}");
 }
 
-pub(super) async fn only_dead_letter<H: Harness>(harness: &H) -> Message {
+pub(super) async fn only_dead_letter<H: Harness>(harness: &Case<H>) -> Message {
     let mut letters = soon("listing dead letters", harness.dead_letters()).await.expect("list dead letters");
     assert!(letters.len() == 1, "there are {} dead letters, expected 1", letters.len());
     letters.remove(0)
