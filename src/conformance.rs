@@ -70,6 +70,12 @@
 //!
 //! Implement [`end_leases`](Harness::end_leases) if the broker can refuse a stale delivery.
 //!
+//! # Keyed queues
+//!
+//! If the broker limits the messages in flight for each key, also implement [`KeyedHarness`], and call
+//! [`keyed_conformance_tests!`](crate::keyed_conformance_tests). [Writing a driver](crate::guide::writing_a_driver) has an
+//! example.
+//!
 //! # Partitions
 //!
 //! If the broker is [partitioned](Capabilities::partitioned), only one source at a time receives the messages of a
@@ -86,6 +92,7 @@
 
 mod cases;
 mod declared;
+mod keyed;
 mod lease;
 mod partitions;
 mod rules;
@@ -97,6 +104,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use keyed::run_keyed;
 #[doc(hidden)]
 pub use rules::run;
 
@@ -173,24 +182,43 @@ pub trait Harness: Sized + Send + Sync + 'static {
     }
 }
 
+/// Gives a test access to one [keyed queue](crate::guide::writing_a_driver#keyed-queues), whose source is an
+/// [`Engine`](crate::engine::Engine).
+pub trait KeyedHarness: Harness {
+    /// Creates an empty keyed queue with this limit, as [`set_up`](Harness::set_up) creates a plain one.
+    ///
+    /// Return `Unsupported` for a limit above 1 if the broker has none. That skips the cases for such limits.
+    fn set_up_keyed(case: &'static str, max_per_key: usize) -> impl Future<Output = Result<Self>> + Send;
+}
+
 /// Creates a test for each case of the [conformance suite](crate::conformance).
 ///
 /// Options after the harness go to `#[tokio::test]`, such as `flavor = "multi_thread"`.
 #[macro_export]
 macro_rules! conformance_tests {
     ($harness:ty $(, $($option:tt)+)?) => {
-        $crate::__conformance_cases! { __conformance_tests ($harness) ($($($option)+)?) }
+        $crate::__conformance_cases! { __conformance_tests run ($harness) ($($($option)+)?) }
+    };
+}
+
+/// Creates a test for each case about keyed queues, for a [`KeyedHarness`](crate::conformance::KeyedHarness).
+///
+/// Options after the harness go to `#[tokio::test]`, such as `flavor = "multi_thread"`.
+#[macro_export]
+macro_rules! keyed_conformance_tests {
+    ($harness:ty $(, $($option:tt)+)?) => {
+        $crate::__keyed_conformance_cases! { __conformance_tests run_keyed ($harness) ($($($option)+)?) }
     };
 }
 
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_tests {
-    (($harness:ty) $options:tt $($case:ident: $rule:literal,)+) => {
+    ($run:ident ($harness:ty) $options:tt $($case:ident $(($limit:literal))?: $rule:literal,)+) => {
         $(
             #[::tokio::test $options]
             async fn $case() {
-                $crate::conformance::run::<$harness>(stringify!($case)).await;
+                $crate::conformance::$run::<$harness>(stringify!($case)).await;
             }
         )+
     };

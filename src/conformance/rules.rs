@@ -163,7 +163,7 @@ pub(super) async fn finish<H: Harness>(case: &str, Case { harness, skips }: Case
 }
 
 /// Adds the rule to the panic of a case.
-async fn explained(rule: &str, checks: impl Future<Output = ()>) {
+pub(super) async fn explained(rule: &str, checks: impl Future<Output = ()>) {
     if let Err(panic) = AssertUnwindSafe(checks).catch_unwind().await {
         panic!("The rule: {rule}\nThe finding: {}", panic_text(panic));
     }

@@ -87,7 +87,7 @@ async fn settle_late<H: Harness>(harness: &Case<H>, successor: Successor) {
 }
 
 /// Lets the broker return all messages in flight to the queue. Returns false if the harness cannot do that.
-async fn take_back<H: Harness>(harness: &Case<H>) -> bool {
+pub(super) async fn take_back<H: Harness>(harness: &Case<H>) -> bool {
     if harness.capabilities().lease.is_none() {
         return try_cut(harness).await;
     }

@@ -2,6 +2,7 @@
 
 mod faulty;
 mod findings;
+mod keyed;
 
 use std::sync::Arc;
 use std::time::Duration;
