@@ -15,6 +15,7 @@ mod leases;
 mod looks;
 mod order;
 mod outages;
+mod outside;
 mod own_source;
 mod parallel;
 mod poison;
