@@ -39,7 +39,7 @@ use tracing::{Instrument, Span};
 pub use backend::{Backend, QueueStats};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
-pub(crate) use count::{Accuracy, Count};
+pub(crate) use count::Count;
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub use facts::BrokerFacts;
@@ -59,7 +59,7 @@ pub(crate) use scan::Reach;
 pub use scan::Visitor;
 pub use shared_limit::{Grant, Pause, Reservation, Schedule, SharedLimit};
 pub(crate) use shared_limit::{Hindrance, Permits};
-pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
+pub(crate) use survey::{Estimates, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
 
 use self::sources::OpenSources;
 use crate::clock::Clock;

@@ -23,6 +23,16 @@ pub enum Count {
 }
 
 impl Count {
+    /// Returns `Unknown` without a value.
+    pub(crate) fn new(value: impl Into<Option<u64>>, is_estimate: bool) -> Self {
+        value.into().map_or(Self::Unknown, if is_estimate { Self::Approximate } else { Self::Exact })
+    }
+
+    /// Returns another number with the same accuracy.
+    pub(crate) fn with_value(self, value: u64) -> Self {
+        Self::new(self.value().and(Some(value)), !self.is_exact())
+    }
+
     /// Returns the number, unless it is unknown.
     pub fn value(self) -> Option<u64> {
         match self {
@@ -46,13 +56,20 @@ impl Count {
     }
 }
 
+/// Exactly 0, the sum of no counts.
+impl Default for Count {
+    fn default() -> Self {
+        Self::Exact(0)
+    }
+}
+
 /// A sum has the accuracy of its least accurate part.
 impl Add for Count {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
         let sum = self.value().zip(other.value()).map(|(one, other)| one.saturating_add(other));
-        Accuracy::from(self).max(other.into()).of(sum)
+        Self::new(sum, !(self.is_exact() && other.is_exact()))
     }
 }
 
@@ -62,35 +79,6 @@ impl fmt::Display for Count {
             Self::Exact(count) => f.pad(&count.to_string()),
             Self::Approximate(count) => f.pad(&format!("~{count}")),
             Self::Unknown => f.pad("?"),
-        }
-    }
-}
-
-/// The variant of a [`Count`], for the released types that have their numbers in public fields.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Accuracy {
-    #[default]
-    Exact,
-    Approximate,
-    Unknown,
-}
-
-impl Accuracy {
-    pub(crate) fn of(self, count: impl Into<Option<u64>>) -> Count {
-        match (self, count.into()) {
-            (Self::Exact, Some(count)) => Count::Exact(count),
-            (Self::Approximate, Some(count)) => Count::Approximate(count),
-            _ => Count::Unknown,
-        }
-    }
-}
-
-impl From<Count> for Accuracy {
-    fn from(count: Count) -> Self {
-        match count {
-            Count::Exact(_) => Self::Exact,
-            Count::Approximate(_) => Self::Approximate,
-            Count::Unknown => Self::Unknown,
         }
     }
 }

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Accuracy, Broker, Count, KeyCounts, QueueStats, Report, Threatened};
+use super::{Broker, Count, KeyCounts, QueueStats, Report, Threatened};
 use crate::error::{Error, Result};
 use crate::source::SourceOptions;
 
 /// The facts that a broker has about a queue at one moment.
 pub(crate) struct Survey {
     pub(crate) stats: QueueStats,
-    pub(crate) accuracies: Accuracies,
+    pub(crate) estimates: Estimates,
     /// True if the messages in flight can be retries that wait.
     pub(crate) hides_retries: bool,
     pub(crate) presence: Presence,
@@ -31,7 +31,7 @@ impl From<QueueStats> for Survey {
     fn from(stats: QueueStats) -> Self {
         Self {
             stats,
-            accuracies: Accuracies::default(),
+            estimates: Estimates::default(),
             hides_retries: false,
             presence: Presence::Unknown,
             oldest_other: None,
@@ -47,15 +47,15 @@ impl From<QueueStats> for Survey {
 
 impl Survey {
     pub(crate) fn ready(&self) -> Count {
-        self.accuracies.ready.of(self.stats.ready)
+        Count::new(self.stats.ready, self.estimates.ready)
     }
 
     pub(crate) fn delayed(&self) -> Count {
-        self.accuracies.delayed.of(self.stats.delayed)
+        Count::new(self.stats.delayed, self.estimates.delayed)
     }
 
     pub(crate) fn in_flight(&self) -> Count {
-        self.accuracies.in_flight.of(self.stats.in_flight)
+        Count::new(self.stats.in_flight, self.estimates.in_flight)
     }
 
     /// Returns the sum of the numbers that the broker reports.
@@ -68,7 +68,7 @@ impl Survey {
         let waiting: u64 = report.wait_queues.iter().map(|queue| queue.messages).sum();
         self.stats.delayed = report.stats.map(|stats| stats.delayed.unwrap_or(0) + waiting);
         self.stats.in_flight = report.stats.and_then(|stats| stats.in_flight);
-        self.accuracies = Accuracies { ready: self.accuracies.ready, ..Accuracies::APPROXIMATE };
+        self.estimates = Estimates { ready: self.estimates.ready, ..Estimates::ALL };
         // A consumer that changes its prefetch has no subscription for a moment, and one that drains has none at all.
         if self.presence == Presence::Absent
             && (report.has_consumers == Some(true) || self.stats.in_flight > Some(0))
@@ -79,20 +79,16 @@ impl Survey {
     }
 }
 
-/// The accuracy of each number of a [`QueueStats`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Accuracies {
-    pub(crate) ready: Accuracy,
-    pub(crate) delayed: Accuracy,
-    pub(crate) in_flight: Accuracy,
+/// Marks the numbers of a [`QueueStats`] that are estimates, or that lag.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Estimates {
+    pub(crate) ready: bool,
+    pub(crate) delayed: bool,
+    pub(crate) in_flight: bool,
 }
 
-impl Accuracies {
-    pub(crate) const APPROXIMATE: Self = Self {
-        ready: Accuracy::Approximate,
-        delayed: Accuracy::Approximate,
-        in_flight: Accuracy::Approximate,
-    };
+impl Estimates {
+    pub(crate) const ALL: Self = Self { ready: true, delayed: true, in_flight: true };
 }
 
 /// The counters of a queue. Only their differences have a meaning, and one that falls has started again.

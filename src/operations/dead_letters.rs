@@ -91,7 +91,7 @@ pub(super) use action::Action;
 pub(super) use {breakdown::Tally, newest::Newest};
 
 use self::filter::{Filter, Selector};
-use crate::broker::{Accuracy, Broker, Count};
+use crate::broker::{Broker, Count};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 use crate::queue::{dead_letter_queue, origin_of};
@@ -396,7 +396,8 @@ pub struct Summary {
     pub left_behind: u64,
     /// True if the command ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,
-    pub(super) accuracy: Accuracy,
+    /// The count from which `total` started, and whose accuracy it has.
+    pub(super) counted: Count,
     /// True if a scan ended early because its sample was full.
     pub(super) is_sample: bool,
 }
@@ -404,12 +405,12 @@ pub struct Summary {
 impl Summary {
     /// Returns the dead letters in the queue at the start, including those that another run holds.
     pub fn total(&self) -> Count {
-        self.accuracy.of(self.total)
+        self.counted.with_value(self.total)
     }
 
     /// Returns the dead letters that the command has not seen.
     pub fn unseen(&self) -> Count {
-        self.accuracy.of(self.total.saturating_sub(self.seen()))
+        self.counted.with_value(self.total.saturating_sub(self.seen()))
     }
 
     /// Returns the number of dead letters that are done, kept or foreign.

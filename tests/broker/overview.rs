@@ -5,7 +5,7 @@ use std::time::Duration;
 use windlass::ErrorKind;
 use windlass::clock::ControlledClock;
 use windlass::memory::MemoryBroker;
-use windlass::overview::{Overview, QueueMetrics, StuckReason};
+use windlass::overview::{Count, Overview, QueueMetrics, StuckReason};
 use windlass::source::SourceOptions;
 
 use crate::support::receive;
@@ -33,8 +33,8 @@ async fn each_queue_is_counted_with_the_age_of_its_oldest_ready_message() {
 
     let counts = Overview::new(&broker).read().await.unwrap().remove(0).counts.unwrap();
     assert_eq!(
-        (counts.ready, counts.delayed, counts.in_flight, counts.dead_letters),
-        (2, Some(1), Some(1), Some(1))
+        [counts.ready(), counts.delayed(), counts.in_flight(), counts.dead_letters()],
+        [2, 1, 1, 1].map(Count::Exact)
     );
     assert_eq!(counts.oldest, Some(4 * MINUTE));
 }
@@ -73,7 +73,10 @@ async fn messages_in_flight_have_an_age_and_are_stuck_if_none_of_them_ends() {
     clock.advance(4 * MINUTE).await;
     let status = watch.read().await.unwrap().remove(0);
     let counts = status.counts.unwrap();
-    assert_eq!((counts.ready, counts.oldest, counts.oldest_unfinished), (0, None, Some(4 * MINUTE)));
+    assert_eq!(
+        (counts.ready(), counts.oldest, counts.oldest_unfinished),
+        (Count::Exact(0), None, Some(4 * MINUTE))
+    );
     assert_eq!((counts.has_consumers, status.stuck), (Some(true), Some(StuckReason::NoProgress)));
 
     source.ack(held.receipt).await.unwrap();

@@ -219,10 +219,10 @@ async fn count(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<
 fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
     let moved = limit.map_or(counts.backlog(), |limit| counts.backlog().min(limit as u64));
     // A message in flight moves only if its consumer returns it.
-    let is_exact = counts.ready().is_exact() && moved <= counts.ready;
+    let is_exact = counts.ready().is_exact() && Some(moved) <= counts.ready().value();
     let total = if is_exact { Count::Exact(moved) } else { Count::Approximate(moved) };
-    let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
-    let delayed = (counts.delayed != Some(0)).then(|| {
+    let left = counts.backlog() - moved + counts.delayed().value().unwrap_or(0);
+    let delayed = (counts.delayed().value() != Some(0)).then(|| {
         format!(
             "the move would skip {} with a delay and, if the queue is keyed, any later messages with the same \
              keys; run the move again after the delays have ended",

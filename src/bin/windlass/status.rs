@@ -233,10 +233,10 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
     let known = counts.as_ref().ok();
     let mut value = json!({
         "queue": queue,
-        "ready": known.map(|counts| counts.ready),
-        "delayed": known.and_then(|counts| counts.delayed),
-        "in_flight": known.and_then(|counts| counts.in_flight),
-        "dead_letters": known.and_then(|counts| counts.dead_letters),
+        "ready": known.and_then(|counts| counts.ready().value()),
+        "delayed": known.and_then(|counts| counts.delayed().value()),
+        "in_flight": known.and_then(|counts| counts.in_flight().value()),
+        "dead_letters": known.and_then(|counts| counts.dead_letters().value()),
         "oldest_seconds": known.and_then(|counts| counts.oldest).map(|age| age.as_secs()),
         "oldest_unfinished_seconds": known.and_then(|counts| counts.oldest_unfinished).map(|age| age.as_secs()),
         "has_consumers": known.and_then(|counts| counts.has_consumers),

@@ -24,7 +24,7 @@ use super::threads::TICK;
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
 use crate::broker::{
-    Accuracies, Backend, Broker, BrokerFacts, ListedQueue, Part, Presence, Publish, Purpose, QueueStats,
+    Backend, Broker, BrokerFacts, Estimates, ListedQueue, Part, Presence, Publish, Purpose, QueueStats,
     Retries, Survey, Totals, View, Visitor,
 };
 use crate::clock::{Clock, SystemClock, within};
@@ -266,7 +266,7 @@ impl Kafka {
                         ..Totals::new(settled, Retries::Counted(retried))
                     });
                     // The lag also has the records in flight, and those whose commit is still to come.
-                    survey.accuracies = Accuracies::APPROXIMATE;
+                    survey.estimates = Estimates::ALL;
                     (main.unfinished, retries.map(|retries| retries.unfinished))
                 }
                 Topics::DeadLetters(topic) => {

@@ -7,7 +7,7 @@ use super::browse::{age_of_earliest, count, page};
 use super::names::{self, Names};
 use super::queues::{Queue, check_deletion};
 use super::unacked::Unacked;
-use crate::broker::{Accuracy, Presence, Remark, Retries, Survey, Totals};
+use crate::broker::{Presence, Remark, Retries, Survey, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
 
@@ -48,13 +48,13 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
 
 /// Moves unacked messages to the number to which they belong.
 fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
-    let Survey { stats, accuracies, hides_retries, .. } = survey;
+    let Survey { stats, estimates, hides_retries, .. } = survey;
     // Dead letters all count as ready.
     let Some(in_flight) = &mut stats.in_flight else { return };
     match unacked {
         Unacked::Mixed => {
-            accuracies.in_flight = Accuracy::Approximate;
-            accuracies.delayed = Accuracy::Approximate;
+            estimates.in_flight = true;
+            estimates.delayed = true;
         }
         Unacked::Delayed => {
             *in_flight -= count;
@@ -63,8 +63,8 @@ fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
         Unacked::Abandoned => {
             *in_flight -= count;
             stats.ready += count;
-            accuracies.ready = Accuracy::Approximate;
-            accuracies.delayed = Accuracy::Approximate;
+            estimates.ready = true;
+            estimates.delayed = true;
         }
     }
     // Only a running consumer shows when a retry is due.

@@ -16,8 +16,8 @@ use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
 use crate::broker::{
-    Accuracy, Change, Hold, Key, ListedQueue, Part, Presence, Purpose, QueueStats, Remark, Retries, Survey,
-    Totals, Visitor,
+    Change, Hold, Key, ListedQueue, Part, Presence, Purpose, QueueStats, Remark, Retries, Survey, Totals,
+    Visitor,
 };
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{is_denial, optional};
@@ -78,9 +78,9 @@ impl Queue {
         let mut survey =
             Survey::from(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) });
         if let Some(last) = last {
-            let (unread, accuracy) = self.count_after(last, lag).await?;
+            let (unread, is_estimate) = self.count_after(last, lag).await?;
             survey.stats.ready += unread;
-            survey.accuracies.ready = accuracy;
+            survey.estimates.ready = is_estimate;
         }
         Ok(survey)
     }
@@ -119,7 +119,8 @@ impl Queue {
     }
 
     /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
-    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<(u64, Accuracy)> {
+    /// Also returns whether the number is an estimate.
+    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<(u64, bool)> {
         let mut total = 0;
         for _ in 0..MAX_PAGES {
             let mut count = cmd("EVAL");
@@ -127,12 +128,12 @@ impl Queue {
             let (found, end): (usize, String) = self.run("stats", &count).await?;
             (total, last) = (total + found as u64, end);
             match estimate {
-                _ if found < PAGE => return Ok((total, Accuracy::Exact)),
-                Some(estimate) => return Ok((estimate.max(total), Accuracy::Approximate)),
+                _ if found < PAGE => return Ok((total, false)),
+                Some(estimate) => return Ok((estimate.max(total), true)),
                 None => {}
             }
         }
-        Ok((total, Accuracy::Approximate))
+        Ok((total, true))
     }
 
     pub(super) async fn age_of_oldest(&self) -> Result<Option<Duration>> {

@@ -22,7 +22,7 @@ use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::targets;
 use crate::broker::{
-    Accuracies, Backend, BrokerFacts, ListedQueue, Publish, PublishOnce, Published, QueueStats, Survey, View,
+    Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats, Survey, View,
     Visitor,
 };
 use crate::clock::{Clock, SystemClock};
@@ -256,11 +256,7 @@ impl Backend for SqsBackend {
     fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
         Box::pin(async move {
             let stats = self.stats(view).await?;
-            Ok(Survey {
-                accuracies: Accuracies::APPROXIMATE,
-                hides_retries: stats.in_flight > Some(0),
-                ..stats.into()
-            })
+            Ok(Survey { estimates: Estimates::ALL, hides_retries: stats.in_flight > Some(0), ..stats.into() })
         })
     }
 

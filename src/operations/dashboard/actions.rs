@@ -124,7 +124,11 @@ impl JobState {
 
     /// A plan has seen each of its dead letters, and can only have counted the messages of a whole queue.
     fn count(&self, count: u64) -> Count {
-        if self.job.breakdown.is_some() { Count::Exact(count) } else { self.planned.accuracy.of(count) }
+        if self.job.breakdown.is_some() {
+            Count::Exact(count)
+        } else {
+            self.planned.counted.with_value(count)
+        }
     }
 
     fn affected(&self, count: u64) -> String {

@@ -59,7 +59,10 @@ fn an_unknown_count_breaks_the_line() {
     use crate::clock::{Clock, SystemClock};
     let start = SystemClock.now();
     let sample = |(second, ready): (u64, Option<u64>)| {
-        (start + Duration::from_secs(second), ready.map(|ready| Counts { ready, ..Counts::default() }))
+        (
+            start + Duration::from_secs(second),
+            ready.map(|ready| Counts { ready: Count::Exact(ready), ..Counts::default() }),
+        )
     };
     let history = [(0, Some(0)), (25, Some(8)), (50, None), (100, Some(4))].map(sample).into();
     let chart = Chart::new(&history, Counts::ready, start + Duration::from_secs(100));

@@ -176,7 +176,7 @@ impl Jobs {
         let planned = Summary {
             total: repair.count(),
             done: repair.count(),
-            accuracy: repair.total().into(),
+            counted: repair.total(),
             ..Summary::default()
         };
         let job = Job { planned, caveats: repair.caveats(), ..job };

@@ -11,7 +11,7 @@ use super::filter::Verdict;
 use super::newest::Newest;
 use super::stock::Stock;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Accuracy, Key, Part, Reach, Visitor};
+use crate::broker::{Count, Key, Part, Reach, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -181,7 +181,7 @@ impl DeadLetters {
                 // Only an exact count shows that the sample was the whole queue.
                 if !summary.is_sample && (counted.is_none() || stock.lags) {
                     summary.is_sample = true;
-                    summary.accuracy = Accuracy::Unknown;
+                    summary.counted = Count::Unknown;
                 }
             }
             summary.ended_early =

@@ -1,7 +1,7 @@
 //! Counts the dead letters of a queue, including those that another run holds.
 
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Accuracy, Count, Presence, Report};
+use crate::broker::{Count, Presence, Report};
 use crate::error::Result;
 
 /// The content of a dead-letter queue.
@@ -9,7 +9,8 @@ use crate::error::Result;
 pub(in crate::operations) struct Stock {
     /// The dead letters of which the broker knows.
     pub(super) known: u64,
-    accuracy: Accuracy,
+    /// The same number, unless further dead letters may exist.
+    pub(in crate::operations) count: Count,
     /// True if the count can lack dead letters that are ready, so that it must not end a run.
     pub(super) lags: bool,
     /// True if another consumer may hold dead letters that the connection cannot count.
@@ -17,12 +18,12 @@ pub(in crate::operations) struct Stock {
 }
 
 impl Stock {
-    pub(in crate::operations) fn count(&self) -> Count {
-        self.accuracy.of(self.known)
+    fn new(known: u64, lags: bool) -> Self {
+        Self { known, count: Count::new(known, lags), lags, has_rival: false }
     }
 
     pub(super) fn summary(&self) -> Summary {
-        Summary { total: self.known, accuracy: self.accuracy, ..Summary::default() }
+        Summary { total: self.known, counted: self.count, ..Summary::default() }
     }
 }
 
@@ -46,29 +47,27 @@ impl DeadLetters {
         let Location { queue, options, .. } = location;
         if !self.broker.live_facts().has_partial_stats {
             let stats = self.broker.stats_with(queue, options).await?;
-            return Ok(Stock { known: stats.ready + stats.in_flight.unwrap_or(0), ..Stock::default() });
+            return Ok(Stock::new(stats.ready + stats.in_flight.unwrap_or(0), false));
         }
         let survey = self.broker.survey(queue, options).await?;
         let ready = survey.stats.ready;
         if let Some(in_flight) = survey.stats.in_flight {
-            let accuracy = survey.accuracies.ready;
-            return Ok(Stock {
-                known: ready + in_flight,
-                accuracy,
-                lags: accuracy != Accuracy::Exact,
-                has_rival: false,
-            });
+            return Ok(Stock::new(ready + in_flight, survey.estimates.ready));
         }
         let has_rival = survey.presence == Presence::Present;
         let stats = report.and_then(|report| report.stats);
         let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
         if !has_rival && held == 0 {
-            return Ok(Stock { known: ready, ..Stock::default() });
+            return Ok(Stock::new(ready, false));
         }
         // Taking a dead letter does not change this sum, so it holds even if the report is older than the other run.
         let reported = stats.map(|stats| stats.ready + held).filter(|total| *total >= ready.max(1));
-        let accuracy = if reported.is_some() { Accuracy::Approximate } else { Accuracy::Unknown };
-        Ok(Stock { known: reported.unwrap_or(ready), accuracy, lags: false, has_rival })
+        Ok(Stock {
+            known: reported.unwrap_or(ready),
+            count: Count::new(reported, true),
+            lags: false,
+            has_rival,
+        })
     }
 
     /// Completes the summary of a command that has seen all that it could get, and has left `remaining` in the queue.
@@ -82,15 +81,14 @@ impl DeadLetters {
         if start.has_rival {
             let now = self.count_with(location, None).await?;
             if now.has_rival || now.known > remaining {
-                let accuracy =
-                    if summary.seen() < summary.total { summary.accuracy } else { Accuracy::Unknown };
-                return Ok(Summary { ended_early: true, accuracy, ..summary });
+                let counted = if summary.seen() < summary.total { summary.counted } else { Count::Unknown };
+                return Ok(Summary { ended_early: true, counted, ..summary });
             }
             summary.total = summary.seen();
         }
         if summary.seen() < summary.total {
             return Ok(Summary { ended_early: true, ..summary });
         }
-        Ok(Summary { accuracy: Accuracy::Exact, ..summary })
+        Ok(Summary { counted: Count::Exact(summary.total), ..summary })
     }
 }

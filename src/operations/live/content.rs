@@ -54,7 +54,7 @@ impl Content {
         match self.has_partial_stats {
             true => survey.ready() + survey.delayed() + survey.in_flight(),
             // Elsewhere, a missing number is a part of another one.
-            false => survey.accuracies.ready.of(survey.known()),
+            false => survey.ready().with_value(survey.known()),
         }
     }
 

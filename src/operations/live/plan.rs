@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Shared};
 
 use super::WaitingMessages;
 use super::content::Content;
-use crate::broker::{Accuracy, Broker, Change, Count, Emptying, Key, Part, RetryPlace, WaitQueue};
+use crate::broker::{Broker, Change, Count, Emptying, Key, Part, RetryPlace, WaitQueue};
 use crate::error::Result;
 use crate::operations::conditions::Conditions;
 use crate::precompiled::Precompiled;
@@ -47,7 +47,8 @@ pub struct Plan {
     work: Work,
     count: u64,
     caveats: Vec<String>,
-    accuracy: Accuracy,
+    /// `count` with its accuracy.
+    total: Count,
     stop: Shared<BoxFuture<'static, ()>>,
     on_progress: Box<dyn Fn(u64) + Send + Sync>,
 }
@@ -196,7 +197,7 @@ impl Plan {
             work,
             count,
             caveats,
-            accuracy: Accuracy::Exact,
+            total: Count::Exact(count),
             stop: pending().boxed().shared(),
             on_progress: Box::new(|_| {}),
         }
@@ -234,7 +235,7 @@ impl Plan {
                     Work::EmptyAtOnce(content.wait_queues),
                     caveats.into_iter().flatten(),
                 );
-                return Ok(Self { accuracy: total.into(), ..plan });
+                return Ok(Self { total: total.with_value(count), ..plan });
             }
             let stats = content.survey.stats;
             let skipped = messages.clone().limit(BATCH).find_some("empty queue").await?.skipped;
@@ -282,7 +283,7 @@ impl Plan {
                 messages.broker.live_facts().deletion_caveat.map(Into::into),
             ];
             let plan = Self::new(messages, content.known(), Work::DeleteQueue, caveats.into_iter().flatten());
-            Ok(Self { accuracy: content.all().into(), ..plan })
+            Ok(Self { total: content.all().with_value(plan.count), ..plan })
         })
     }
 
@@ -293,7 +294,7 @@ impl Plan {
 
     /// Returns the number of messages that the repair affects, with its accuracy. Show this one in a question.
     pub fn total(&self) -> Count {
-        self.accuracy.of(self.count)
+        self.total
     }
 
     /// Returns a sentence for each thing that may surprise, such as messages that stay. Show them before a confirmation.

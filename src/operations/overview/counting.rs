@@ -10,8 +10,8 @@ use super::flow::WINDOW;
 use super::recent::Recent;
 use super::tracker::Signs;
 use crate::broker::{
-    Accuracies, Accuracy, Broker, Count, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report,
-    RetryPlace, Survey, Threatened,
+    Broker, Count, Estimates, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report, RetryPlace, Survey,
+    Threatened,
 };
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -56,10 +56,10 @@ impl Entry {
         let oldest_unfinished = oldest.max(survey.oldest_other);
         let key_wait = survey.keys.as_ref().and_then(|keys| keys.oldest);
         let counts = Counts {
-            ready: survey.stats.ready,
-            delayed: survey.stats.delayed,
-            in_flight: survey.stats.in_flight,
-            dead_letters: dead_letters.value(),
+            ready: survey.ready(),
+            delayed: survey.delayed(),
+            in_flight: survey.in_flight(),
+            dead_letters,
             oldest,
             oldest_unfinished: oldest_unfinished.max(key_wait),
             has_consumers: match survey.presence {
@@ -70,8 +70,6 @@ impl Entry {
                 Presence::Unknown => None,
             },
             oldest_retry: survey.oldest_retry,
-            accuracies: survey.accuracies,
-            dead_letter_accuracy: dead_letters.into(),
             hides_retries: survey.hides_retries,
         };
         let has_letters_of_others = location.is_some_and(|location| location.queue == self.queue.name)
@@ -132,7 +130,7 @@ impl Entry {
         let fresh = broker.survey(&self.queue.name, &self.options);
         let Some(report) = &self.queue.report else { return fresh.await };
         let reported = report.stats.map(|stats| Survey {
-            accuracies: Accuracies::APPROXIMATE,
+            estimates: Estimates::ALL,
             presence: report.has_consumers.map_or(Presence::Unknown, Presence::known),
             ..stats.into()
         });
@@ -158,9 +156,9 @@ impl Entry {
         match counted {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) if error.is_for_missing_permission() || is_forbidden(&error) && reported.is_some() => {
-                Ok(Some(Accuracy::Approximate.of(reported)))
+                Ok(Some(Count::new(reported, true)))
             }
-            counted => Ok(Some(counted?.count())),
+            counted => Ok(Some(counted?.count)),
         }
     }
 

@@ -2,22 +2,16 @@
 
 use std::time::Duration;
 
-use crate::broker::{Accuracies, Accuracy, Count};
+use crate::broker::Count;
 
-/// The numbers of a queue. Each is `None` if the broker does not report it.
-///
-/// The methods with the names of the fields also say if a number is exact or approximate.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The numbers of a queue. Each field is `None` if the broker does not report it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Messages that wait for a consumer, or for their key.
-    pub ready: u64,
-    /// Messages that wait for a retry, or were published with a delay.
-    pub delayed: Option<u64>,
-    /// Messages that were fetched and not settled.
-    pub in_flight: Option<u64>,
-    /// Messages in the dead-letter queue. 0 if that is yet to be created, and `None` without the permission to count it.
-    pub dead_letters: Option<u64>,
+    pub(in crate::operations) ready: Count,
+    pub(in crate::operations) delayed: Count,
+    pub(in crate::operations) in_flight: Count,
+    pub(in crate::operations) dead_letters: Count,
     /// The time for which the oldest ready message has waited for a consumer.
     pub oldest: Option<Duration>,
     /// The age of the oldest message that is ready or in flight, since its publish or the end of its delay.
@@ -27,38 +21,54 @@ pub struct Counts {
     /// The time since the publish of the oldest message that has failed and is still in the queue. No retry resets it.
     /// Only on PostgreSQL and SQLite, after their migration, and in memory.
     pub oldest_retry: Option<Duration>,
-    pub(in crate::operations) accuracies: Accuracies,
-    pub(in crate::operations) dead_letter_accuracy: Accuracy,
     /// True if the messages in flight can be retries that wait.
     pub(in crate::operations) hides_retries: bool,
+}
+
+/// No ready messages, and all else unknown.
+impl Default for Counts {
+    fn default() -> Self {
+        Self {
+            ready: Count::Exact(0),
+            delayed: Count::Unknown,
+            in_flight: Count::Unknown,
+            dead_letters: Count::Unknown,
+            oldest: None,
+            oldest_unfinished: None,
+            has_consumers: None,
+            oldest_retry: None,
+            hides_retries: false,
+        }
+    }
 }
 
 impl Counts {
     /// Returns the messages that wait for a consumer, or for their key.
     pub fn ready(&self) -> Count {
-        self.accuracies.ready.of(self.ready)
+        self.ready
     }
 
     /// Returns the messages whose delay has not ended.
     pub fn delayed(&self) -> Count {
-        self.accuracies.delayed.of(self.delayed)
+        self.delayed
     }
 
     /// Returns the messages that were fetched and not settled. On NATS and SQS, these can be retries that wait.
     pub fn in_flight(&self) -> Count {
-        self.accuracies.in_flight.of(self.in_flight)
+        self.in_flight
     }
 
-    /// Returns the dead letters, including those that a redrive holds.
+    /// Returns the dead letters, including those that a redrive holds. 0 if the dead-letter queue is yet to be created, and
+    /// unknown without the permission to count it.
     pub fn dead_letters(&self) -> Count {
-        self.dead_letter_accuracy.of(self.dead_letters)
+        self.dead_letters
     }
 
     /// Returns the number of messages that need a consumer now: those that are ready or in flight.
     ///
     /// It includes retries that are due, and the messages of crashed consumers. So no message is stranded while it is 0.
     pub fn backlog(&self) -> u64 {
-        self.ready.saturating_add(self.in_flight.unwrap_or(0))
+        self.known_ready().saturating_add(self.in_flight.value().unwrap_or(0))
     }
 
     /// Returns the number to scale by: the [backlog](Self::backlog), without the retries that are not due.
@@ -66,39 +76,33 @@ impl Counts {
     /// NATS and SQS cannot tell those from messages in flight. So all of these count as one message, which keeps a consumer
     /// running, and starts no further ones during an outage.
     pub fn due(&self) -> u64 {
-        if self.hides_retries { self.ready.saturating_add(1) } else { self.backlog() }
+        if self.hides_retries { self.known_ready().saturating_add(1) } else { self.backlog() }
+    }
+
+    /// Returns the number of ready messages, which each broker reports.
+    pub(super) fn known_ready(&self) -> u64 {
+        self.ready.value().unwrap_or(0)
     }
 
     pub(super) fn unfinished(&self) -> u64 {
-        self.backlog().saturating_add(self.delayed.unwrap_or(0))
+        self.backlog().saturating_add(self.delayed.value().unwrap_or(0))
     }
 
     /// Adds the numbers of another queue. A total that lacks some queues is approximate.
     pub(super) fn plus(self, other: Self) -> Self {
-        let [ready, delayed, in_flight, dead_letters] =
-            [Self::ready, Self::delayed, Self::in_flight, Self::dead_letters].map(|count| {
-                match (count(&self), count(&other)) {
-                    (Count::Unknown, known) | (known, Count::Unknown) => {
-                        Accuracy::Approximate.of(known.value())
-                    }
-                    (one, other) => one + other,
-                }
-            });
+        let sum = |one, other| match (one, other) {
+            (Count::Unknown, known) | (known, Count::Unknown) => Count::new(known.value(), true),
+            (one, other) => one + other,
+        };
         Self {
-            ready: self.ready.saturating_add(other.ready),
-            delayed: delayed.value(),
-            in_flight: in_flight.value(),
-            dead_letters: dead_letters.value(),
+            ready: sum(self.ready, other.ready),
+            delayed: sum(self.delayed, other.delayed),
+            in_flight: sum(self.in_flight, other.in_flight),
+            dead_letters: sum(self.dead_letters, other.dead_letters),
             oldest: self.oldest.max(other.oldest),
             oldest_unfinished: self.oldest_unfinished.max(other.oldest_unfinished),
             has_consumers: None,
             oldest_retry: self.oldest_retry.max(other.oldest_retry),
-            accuracies: Accuracies {
-                ready: ready.into(),
-                delayed: delayed.into(),
-                in_flight: in_flight.into(),
-            },
-            dead_letter_accuracy: dead_letters.into(),
             hides_retries: self.hides_retries || other.hides_retries,
         }
     }

@@ -202,8 +202,8 @@ impl Meter {
             totals,
             sums: sums.unwrap_or_default(),
             unfinished: counts.unfinished(),
-            delayed: counts.delayed.unwrap_or(0),
-            dead_letters: counts.dead_letters,
+            delayed: counts.delayed.value().unwrap_or(0),
+            dead_letters: counts.dead_letters.value(),
         });
         has_moved
     }

@@ -98,12 +98,18 @@ mod tests {
     use std::time::Duration;
 
     use super::{Counts, Trend};
+    use crate::broker::Count;
 
     /// Returns a sample for every 10 s of a minute. `ready` gets the seconds since its start.
     fn minute(ready: fn(u64) -> u64) -> Vec<(Duration, Counts)> {
         (0..=60)
             .step_by(10)
-            .map(|age| (Duration::from_secs(age), Counts { ready: ready(60 - age), ..Counts::default() }))
+            .map(|age| {
+                (
+                    Duration::from_secs(age),
+                    Counts { ready: Count::Exact(ready(60 - age)), ..Counts::default() },
+                )
+            })
             .collect()
     }
 

@@ -29,17 +29,17 @@ const ACCURACY: Gauge = ("windlass_queue_accuracy", "1, with the accuracy of eac
 
 const OF_COUNTS: [(Gauge, Value); 9] = [
     (("windlass_queue_ready_messages", "messages waiting for a consumer"), |counts| {
-        Some(counts.ready as f64)
+        Some(counts.known_ready() as f64)
     }),
     (
         ("windlass_queue_delayed_messages", "messages waiting for a retry, or published with a delay"),
-        |counts| Some(counts.delayed? as f64),
+        |counts| Some(counts.delayed.value()? as f64),
     ),
     (("windlass_queue_in_flight_messages", "messages that were fetched and are not settled yet"), |counts| {
-        Some(counts.in_flight? as f64)
+        Some(counts.in_flight.value()? as f64)
     }),
     (("windlass_queue_dead_messages", "messages in the dead-letter queue"), |counts| {
-        Some(counts.dead_letters? as f64)
+        Some(counts.dead_letters.value()? as f64)
     }),
     (("windlass_queue_backlog_messages", "messages that are ready or in flight"), |counts| {
         Some(counts.backlog() as f64)
@@ -50,7 +50,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
             // The age of a retry that may not be due would raise a false alert.
             let oldest = if counts.hides_retries { counts.oldest } else { counts.oldest_unfinished };
             // Without the number in flight, an empty queue may still have old messages.
-            let is_empty = counts.ready == 0 && counts.in_flight == Some(0);
+            let is_empty = counts.known_ready() == 0 && counts.in_flight.value() == Some(0);
             oldest.map(seconds).or(is_empty.then_some(0.0))
         },
     ),

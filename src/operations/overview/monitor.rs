@@ -146,9 +146,10 @@ impl Board {
         let own = self.queues.iter().filter(|_| self.failure.is_none()).filter_map(|status| {
             let counts = *status.counts.as_ref().ok()?;
             // Queues can share their dead-letter queue.
-            let dead_letters = counts
-                .dead_letters
-                .map(|count| if dead_letter_queues.insert(&status.dead_letter_queue) { count } else { 0 });
+            let is_repeated = counts.dead_letters.value().is_some()
+                && !dead_letter_queues.insert(&status.dead_letter_queue);
+            let dead_letters =
+                if is_repeated { counts.dead_letters.with_value(0) } else { counts.dead_letters };
             Some(Counts { dead_letters, ..counts })
         });
         own.reduce(Counts::plus)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
 use super::recent::Recent;
 use super::{Counts, QueueStatus, StuckReason, Verdict};
-use crate::broker::Totals;
+use crate::broker::{Count, Totals};
 
 /// The facts besides its counts on which the verdict about a queue depends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -120,7 +120,8 @@ impl Tracker {
     fn record(&mut self, sample @ Sample { at, counts, signs }: Sample) {
         let has_settled = match signs.totals {
             Some(totals) => {
-                let dead_letters = counts.dead_letters.filter(|_| !signs.shares_dead_letters);
+                let dead_letters =
+                    if signs.shares_dead_letters { Count::Unknown } else { counts.dead_letters };
                 self.meter.record(totals, &Counts { dead_letters, ..counts }, at)
             }
             None => {
@@ -140,15 +141,17 @@ impl Tracker {
             && last.signs.totals.is_some() == signs.totals.is_some();
         // A new consumer gets its full time. One that keeps crashing gets it only once.
         let attended = if last.counts.has_consumers == Some(false) { Duration::ZERO } else { elapsed };
-        let is_same = counts.ready == last.counts.ready && counts.in_flight == last.counts.in_flight;
+        let is_same = counts.known_ready() == last.counts.known_ready()
+            && counts.in_flight.value() == last.counts.in_flight.value();
         let is_key_held =
             last.signs.key_wait.is_some() && !is_replaced(last.signs.key_wait, signs.key_wait, elapsed);
         self.is_new_retry =
             last.signs.retry_wait.is_none() || is_replaced(last.signs.retry_wait, signs.retry_wait, elapsed);
         self.watched += elapsed;
         self.quiet.extend_if(is_quiet, attended);
-        self.untouched.extend_if(is_quiet && counts.ready > 0 && counts.in_flight == Some(0), attended);
-        self.unchanged.extend_if(is_quiet && counts.ready > 0 && is_same, attended);
+        self.untouched
+            .extend_if(is_quiet && counts.known_ready() > 0 && counts.in_flight.value() == Some(0), attended);
+        self.unchanged.extend_if(is_quiet && counts.known_ready() > 0 && is_same, attended);
         self.key_held.extend_if(is_key_held, elapsed);
     }
 
@@ -176,17 +179,19 @@ impl Tracker {
         }
         let blocked_for = self.blocked_for(sample);
         // With nothing in flight, a blocked key explains why nothing is settled.
-        let stall = self.stall(sample).filter(|_| blocked_for.is_none() || counts.in_flight != Some(0));
+        let stall =
+            self.stall(sample).filter(|_| blocked_for.is_none() || counts.in_flight.value() != Some(0));
         stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(sample))
     }
 
     fn blocked_for(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
         // If other messages wait as long, the key is not the reason.
-        if counts.ready == 0 || counts.oldest >= Some(WINDOW) {
+        if counts.known_ready() == 0 || counts.oldest >= Some(WINDOW) {
             return None;
         }
         // The line of a busy key is old, too. So without a retry at its head, only a watch can tell that it stands still.
-        let is_idle = counts.in_flight == Some(0) && counts.delayed > Some(0) && !self.has_moved;
+        let is_idle =
+            counts.in_flight.value() == Some(0) && counts.delayed.value() > Some(0) && !self.has_moved;
         let held = signs.key_wait.filter(|wait| *wait >= WINDOW && (is_idle || self.key_held.0 >= WINDOW));
         self.retry_wait(sample).or(held)
     }

@@ -36,7 +36,8 @@ async fn a_reader_retries_in_its_process_and_has_its_dead_letters_on_another_bro
     secured.kafka.fill("ro", 0..10, 1).await;
     let status = Overview::new(&broker).read().await.unwrap().remove(0);
     let counts = status.counts.unwrap();
-    assert_eq!((&*status.queue, counts.ready, counts.delayed, counts.dead_letters), ("ro", 10, None, None));
+    let values = [counts.ready(), counts.delayed(), counts.dead_letters()].map(|count| count.value());
+    assert_eq!((&*status.queue, values), ("ro", [Some(10), None, None]));
     assert!(counts.oldest.is_some());
     assert_eq!(broker.browse("ro", 99).await.unwrap().len(), 10);
 

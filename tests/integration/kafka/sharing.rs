@@ -217,7 +217,8 @@ async fn the_connections_of_sources_and_tools_do_not_grow_with_the_topics() {
     let broker = windlass::open(&url).await.unwrap();
     for status in Overview::new(&broker).queues(&queues).read().await.unwrap() {
         let counts = status.counts.unwrap();
-        assert_eq!((counts.ready, counts.delayed, counts.dead_letters), (1, Some(0), Some(1)));
+        let values = [counts.ready(), counts.delayed(), counts.dead_letters()].map(|count| count.value());
+        assert_eq!(values, [1, 0, 1].map(Some));
         assert!(counts.oldest.is_some());
     }
     let for_status = proxy.counts().accepted;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Recent, Sample, Signs, Tracker};
 use crate::broker::{ReportedFlow, Retries, Totals};
 use crate::clock::{Clock, SystemClock};
+use crate::overview::Count::Exact;
 use crate::overview::Counts;
 
 /// Returns the verdicts of five minutes, without `unknown` and repetitions. `read` gets the seconds since the start.
@@ -28,7 +29,7 @@ fn verdicts_until(end: u64, read: impl Fn(u64) -> (Counts, Totals)) -> Vec<&'sta
 }
 
 fn with_backlog(ready: u64) -> Counts {
-    Counts { ready, in_flight: Some(8), dead_letters: Some(0), ..Counts::default() }
+    Counts { ready: Exact(ready), in_flight: Exact(8), dead_letters: Exact(0), ..Counts::default() }
 }
 
 #[test]
@@ -48,7 +49,7 @@ fn a_failing_queue_does_not_pass_for_a_delayed_one_at_first() {
     let read = |time| {
         let flow =
             ReportedFlow { in_per_minute: 60, out_per_minute: 0, retries_per_minute: 120, published: time };
-        let counts = Counts { in_flight: Some(0), delayed: Some(time + 1), ..with_backlog(0) };
+        let counts = Counts { in_flight: Exact(0), delayed: Exact(time + 1), ..with_backlog(0) };
         (counts, Totals { reported: Some(flow), ..Totals::new(2 * time, Retries::Counted(2 * time)) })
     };
     assert_eq!(verdicts(read), ["failing"]);
@@ -61,7 +62,11 @@ fn the_history_of_the_broker_decides_the_first_verdict() {
         let totals = Totals { reported: Some(flow), ..Totals::new(900, Retries::OrDelays(7)) };
         let stuck_after = Duration::from_secs(180);
         let signs = Signs { totals: Some(totals), recent: Some(recent), stuck_after, ..Signs::default() };
-        let sample = Sample { at: SystemClock.now(), counts: Counts { ready, ..Counts::default() }, signs };
+        let sample = Sample {
+            at: SystemClock.now(),
+            counts: Counts { ready: Exact(ready), ..Counts::default() },
+            signs,
+        };
         let mut tracker = Tracker::default();
         tracker.record(sample);
         tracker.verdict(&sample).name()
@@ -88,7 +93,7 @@ fn failures_show_without_a_counter_of_retries() {
 
 #[test]
 fn the_retries_of_one_or_two_messages_are_no_failing_queue() {
-    let waiting = |count| Counts { in_flight: Some(0), delayed: Some(count), ..with_backlog(0) };
+    let waiting = |count| Counts { in_flight: Exact(0), delayed: Exact(count), ..with_backlog(0) };
     let counted = |time| Totals::new(time / 15, Retries::Counted(time / 15));
     let uncounted = |time| Totals { published: Some(3), ..Totals::new(time / 15, Retries::Uncounted) };
     let recent = |_| Totals::new(0, Retries::Last(Some(Duration::from_secs(3))));
@@ -102,7 +107,7 @@ fn the_retries_of_one_or_two_messages_are_no_failing_queue() {
 
 /// Returns the numbers of a queue whose messages all wait, after `retried` retries and `acked` acks of other messages.
 fn waiting_for_retries(messages: u64, retried: u64, acked: u64) -> (Counts, Totals) {
-    let counts = Counts { in_flight: Some(0), delayed: Some(messages), ..with_backlog(0) };
+    let counts = Counts { in_flight: Exact(0), delayed: Exact(messages), ..with_backlog(0) };
     (counts, Totals::new(retried + acked, Retries::Counted(retried)))
 }
 
@@ -129,7 +134,7 @@ fn a_queue_stops_failing_with_an_ack_or_a_purge_or_when_no_retry_follows() {
 #[test]
 fn messages_that_fail_one_after_the_other_add_up() {
     let read = |time: u64| {
-        let counts = Counts { in_flight: Some(0), dead_letters: Some(time / 60), ..with_backlog(0) };
+        let counts = Counts { in_flight: Exact(0), dead_letters: Exact(time / 60), ..with_backlog(0) };
         (counts, Totals::new(time / 60 * 4, Retries::Counted(time / 60 * 3)))
     };
     assert_eq!(verdicts(read).last(), Some(&"failing"));
@@ -137,7 +142,7 @@ fn messages_that_fail_one_after_the_other_add_up() {
 
 #[test]
 fn dead_letters_are_failures_and_their_redrive_is_none() {
-    let with_dead = |count| Counts { dead_letters: Some(count), ..with_backlog(0) };
+    let with_dead = |count| Counts { dead_letters: Exact(count), ..with_backlog(0) };
     assert_eq!(verdicts(|time| (with_dead(time), Totals::new(time, Retries::Counted(0)))), ["failing"]);
     assert_eq!(
         verdicts(|time| (with_dead(300 - time), Totals::new(time, Retries::Counted(time)))),

@@ -106,20 +106,27 @@ impl Situation {
             None => !has_counters(broker),
         };
         match self {
-            Self::Idle => counts.ready() == count(0) && counts.dead_letters == Some(0) && counts.due() == 0,
-            Self::Busy => flows(true, true),
-            Self::LongJobs => counts.backlog() == 2 && (counts.in_flight > Some(0) || broker == "kafka"),
-            Self::WaitingRetries if ["nats", "sqs"].contains(&broker) => {
-                counts.backlog() + counts.delayed.unwrap_or(0) == 5 && counts.due() == 1
+            Self::Idle => {
+                counts.ready() == count(0) && counts.dead_letters().value() == Some(0) && counts.due() == 0
             }
-            Self::WaitingRetries => counts.delayed == Some(5) && counts.due() == 0,
+            Self::Busy => flows(true, true),
+            Self::LongJobs => {
+                counts.backlog() == 2 && (counts.in_flight().value() > Some(0) || broker == "kafka")
+            }
+            Self::WaitingRetries if ["nats", "sqs"].contains(&broker) => {
+                counts.backlog() + counts.delayed().value().unwrap_or(0) == 5 && counts.due() == 1
+            }
+            Self::WaitingRetries => counts.delayed().value() == Some(5) && counts.due() == 0,
             Self::Hung => flows(true, false),
             // RabbitMQ counts retries as acks, until the consumer has failed for a while.
-            Self::Failing => broker == "rabbitmq" && counts.delayed > Some(0) || flows(true, false),
+            Self::Failing => broker == "rabbitmq" && counts.delayed().value() > Some(0) || flows(true, false),
             Self::NoConsumer => {
                 counts.ready() == count(3) && (counts.has_consumers == Some(false) || broker == "sqs")
             }
-            Self::BlockedKey => counts.backlog() + counts.delayed.unwrap_or(0) == 3 && counts.ready >= 2,
+            Self::BlockedKey => {
+                counts.backlog() + counts.delayed().value().unwrap_or(0) == 3
+                    && counts.ready().value() >= Some(2)
+            }
             Self::StuckOutbox => counts.backlog() == 0 && counts.oldest_retry > Some(Duration::from_secs(3)),
         }
     }
