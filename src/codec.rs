@@ -58,10 +58,22 @@
 //! limit, pass a queue with [`max_body_bytes`](crate::Queue::max_body_bytes) as the codec. Any other codec that you pass gets
 //! each body that the broker delivers. Most brokers have a lower limit of their own.
 //!
+//! # Charsets
+//!
+//! [`Json`] and [`Text`] write UTF-8, and read it unless the message declares another charset. The first of these counts:
+//!
+//! 1. a byte order mark of UTF-8 or UTF-16, which is dropped;
+//! 2. the `charset` in the [content type](Message::content_type), as in `text/plain; charset=utf-16le`;
+//! 3. the [content encoding](Message::content_encoding), such as `ISO-8859-1` or `gzip:UTF-16`, as Spring AMQP writes it.
+//!
+//! The names are those of the [Encoding Standard](https://encoding.spec.whatwg.org/#names-and-labels), except that ASCII is
+//! read as UTF-8. A message is invalid if its content type has an unknown charset, or if its body is no text in its charset.
+//!
 //! # Compression
 //!
 //! The codecs for JSON, text, Protobuf and Avro decompress a body by its [content encoding](Message::content_encoding), in any case
-//! and also in a list such as `gzip, identity` or `gzip:UTF-8`. Any other label, such as `ISO-8859-1`, is ignored.
+//! and also in a list such as `gzip, identity` or `gzip:UTF-8`. A label that names neither a compression nor a
+//! charset is ignored. A body without a label is never decompressed.
 //!
 //! | content encoding | body | feature |
 //! |---|---|---|
@@ -71,12 +83,14 @@
 //! | `lz4`, `lz4-block`, `lz4-frame` | a block after its length, or one frame | `lz4` |
 //!
 //! A message is invalid if the feature is off, if the body does not match its label, or if it expands to more than 64 MiB.
-//! A header `Content-Encoding`, or `compression` as in Python's kombu, also names the compression. It is ignored on a plain body.
+//! A header `Content-Encoding`, or `compression` as in Python's kombu, also names the compression. A gateway may
+//! copy it from a request that it has decompressed, so it is ignored if it names gzip or zstd and the body does not start like that.
 //!
 //! [`Raw`], your own codecs and [`Message::body`] get the bytes as they were sent. Wrap a codec in [`Decompress`] to give
 //! it the plain bytes, or to change the limit. To compress what you publish, use a
 //! [setting of the broker](crate::guide::connecting#compression).
 
+pub(crate) mod charset;
 pub(crate) mod compression;
 #[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
 mod confluent;

@@ -1,6 +1,10 @@
-//! Keeps texts short, for logs, headers and tables. Public only for the CLI.
+//! Makes texts from bytes and from durations, and keeps them short. Public only for the CLI.
+
+mod charset;
 
 use std::time::Duration;
+
+pub use charset::{Charset, NotText};
 
 /// Returns at most `max_bytes` of a text, cut between two characters. For a text that is stored or compared.
 pub(crate) fn cut(text: &str, max_bytes: usize) -> &str {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::Codec;
-use super::compression::{IDENTITY, MAX_BYTES, plain_body_within};
+use super::compression::{MAX_BYTES, plain_body_within, with_plain_body};
 use crate::error::BoxError;
 use crate::message::Message;
 
@@ -47,7 +47,7 @@ impl<C> Decompress<C> {
             Cow::Owned(mut plain) => {
                 // The payload can keep these bytes.
                 plain.shrink_to_fit();
-                Cow::Owned(message.clone().with_body(plain).with_content_encoding(IDENTITY))
+                Cow::Owned(with_plain_body(message, plain))
             }
         })
     }

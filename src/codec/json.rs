@@ -6,12 +6,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Track};
 
-use super::compression::{self, plain_body};
+use super::charset::text_of;
+use super::compression::plain_body;
 use super::schema_id::SPRING_BATCH;
 use super::size::{MAX_BYTES, check_size};
 use super::{Codec, Json, json_error};
 use crate::error::BoxError;
 use crate::message::Message;
+use crate::text::Charset;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
@@ -58,20 +60,15 @@ fn suggest_codec(message: &Message, error: BoxError, payload: TypeId) -> BoxErro
     }
 }
 
-/// Returns the text to decode, which is decompressed, and is `null` for a tombstone.
+/// Returns the text to decode, which is decompressed and in UTF-8, and is `null` for a tombstone.
 pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
-    // Programs on Windows often write a byte order mark.
-    const MARK: &[u8] = "\u{feff}".as_bytes();
-
     if message.is_tombstone() {
         return Ok(Cow::Borrowed(b"null"));
     }
     let mut json = plain_body(message)?;
-    if json.starts_with(MARK) {
-        match &mut json {
-            Cow::Borrowed(json) => *json = &json[MARK.len()..],
-            Cow::Owned(json) => drop(json.drain(..MARK.len())),
-        }
+    // No byte order mark starts with ASCII, and serde checks UTF-8 while it reads. So the usual body needs no extra pass.
+    if Charset::of(message)? != Charset::UTF_8 || !json.first().is_some_and(u8::is_ascii) {
+        json = to_utf_8(message, json)?;
     }
     match *json {
         [] => Err("the body is empty, expected JSON".into()),
@@ -84,6 +81,18 @@ pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
         }
         _ => Ok(json),
     }
+}
+
+#[cold]
+fn to_utf_8<'a>(message: &Message, body: Cow<'a, [u8]>) -> Result<Cow<'a, [u8]>, BoxError> {
+    let text = match body {
+        Cow::Borrowed(body) => text_of(message, body)?,
+        Cow::Owned(body) => text_of(message, &body)?.into_owned().into(),
+    };
+    Ok(match text {
+        Cow::Borrowed(text) => text.as_bytes().into(),
+        Cow::Owned(text) => text.into_bytes().into(),
+    })
 }
 
 /// Returns an error if the body has several messages, each after its length.
@@ -116,8 +125,10 @@ fn explain(
     if message.is_tombstone() {
         return "the record is a tombstone (it has no value); change the handler to take an `Option`".into();
     }
-    if let Some(hint) = compression::hint(message, json) {
-        return format!("invalid JSON: {hint}").into();
+    if str::from_utf8(json).is_err()
+        && let Err(error) = text_of(message, json)
+    {
+        return format!("invalid JSON: {error}").into();
     }
     let error = json_error(&error);
     if matches!(json.trim_ascii_start(), [b'"', b'{' | b'[', ..]) {

@@ -5,9 +5,10 @@ use std::borrow::Cow;
 use lz4_flex::block::{compress_prepend_size, decompress_into};
 
 use super::Codec;
-use super::compression::{IDENTITY, LZ4_MAGIC, MAX_BYTES};
+use super::compression::{LZ4_MAGIC, MAX_BYTES, label_words, with_plain_body};
 use crate::error::BoxError;
 use crate::message::Message;
+use crate::text::Charset;
 
 /// The number of bytes that one compressed byte can stand for.
 const MAX_RATIO: usize = 255;
@@ -78,7 +79,7 @@ impl<C> Lz4<C> {
             }
             label => {
                 let plain = decompress(label.unwrap_or("lz4"), message.body(), self.max_bytes)?;
-                Ok(Cow::Owned(message.clone().with_body(plain).with_content_encoding(IDENTITY)))
+                Ok(Cow::Owned(with_plain_body(message, plain)))
             }
         }
     }
@@ -121,9 +122,11 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
 
 /// Returns the compression of the body. `None` for labels without compression, such as `identity` and `utf-8`.
 fn compression(message: &Message) -> Option<&str> {
-    const PLAIN: [&str; 9] = ["", "identity", "utf-8", "utf8", "us-ascii", "ascii", "binary", "8bit", "7bit"];
+    const PLAIN: [&str; 5] = ["", "identity", "binary", "8bit", "7bit"];
+    let is_plain =
+        |word| PLAIN.iter().any(|plain| plain.eq_ignore_ascii_case(word)) || Charset::named(word).is_some();
     let label = message.content_encoding()?.trim();
-    (!PLAIN.iter().any(|plain| label.eq_ignore_ascii_case(plain))).then_some(label)
+    (!label_words(label).all(is_plain)).then_some(label)
 }
 
 fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
@@ -139,11 +142,8 @@ fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
 
 pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
     let is = |name| label.eq_ignore_ascii_case(name);
-    if is("lz4-frame") {
+    if is("lz4-frame") || is("lz4") && body.starts_with(LZ4_MAGIC) {
         frame::decompress(body, max_bytes)
-    } else if is("lz4") && body.starts_with(LZ4_MAGIC) {
-        // A block of exactly 407,708,164 bytes starts like a frame.
-        frame::decompress(body, max_bytes).or_else(|error| decompress_block(body, max_bytes).or(Err(error)))
     } else if is("lz4") || is("lz4-block") {
         decompress_block(body, max_bytes)
     } else {

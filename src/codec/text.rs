@@ -1,12 +1,14 @@
 //! The codec for plain text.
 
 use super::Codec;
+use super::charset::text_of;
 use super::compression::plain_body;
 use super::optional::refuse_tombstone;
 use crate::error::BoxError;
 use crate::message::Message;
 
-/// The body as a `String`, in UTF-8. [Compressed](super#compression) bodies are decompressed.
+/// The body as a `String`, in UTF-8 or its declared [charset](super#charsets).
+/// [Compressed](super#compression) bodies are decompressed.
 ///
 /// The default codec expects JSON, in which a string has quotes. This one takes `publish("greetings", "hello")` as it is:
 ///
@@ -33,8 +35,9 @@ impl Codec<String> for Text {
 
     fn decode(&self, message: &Message) -> Result<String, BoxError> {
         refuse_tombstone(message)?;
-        String::from_utf8(plain_body(message)?.into_owned()).map_err(|error| {
-            format!("the body is not text: {error}; for binary data, use `windlass::codec::Raw`").into()
-        })
+        let body = plain_body(message)?;
+        let text = text_of(message, &body)
+            .map_err(|error| format!("{error}; for binary data, use `windlass::codec::Raw`"))?;
+        Ok(text.into_owned())
     }
 }

@@ -4,10 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use crate::text::Charset;
+
 /// The size of the largest file. The CA bundle of an operating system has up to 1 MiB.
 const MAX_MIB: u64 = 4;
 
-pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
+fn read(file: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     // Devices and pipes have no size to check first.
     File::open(file)?.take((MAX_MIB << 20) + 1).read_to_end(&mut bytes)?;
@@ -18,7 +20,9 @@ pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(crate) fn read_to_string(file: &Path) -> io::Result<String> {
-    String::from_utf8(read(file)?)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8"))
+/// Reads a text in the charset of its byte order mark, or else in `charset`.
+pub(crate) fn read_text(file: &Path, charset: Charset) -> io::Result<String> {
+    charset.decode(&read(file)?).map(Into::into).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("the file is {error}; save it as UTF-8"))
+    })
 }

@@ -6,7 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use super::wording;
-use crate::codec::compression::plain_body;
+use crate::codec::charset::readable_body;
+use crate::codec::compression::MAX_BYTES;
 use crate::handler::routes::cut_kind;
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
@@ -67,9 +68,9 @@ pub(super) fn kind_of<'a>(message: &'a Message, letter: Option<&'a DeadLetter>) 
 
 /// Searches the body as people read it. A body that cannot be decompressed is searched as it was sent.
 ///
-/// Holds one decompressed body, and no copy of it as text, which could be three times as large.
+/// Holds one decompressed body, and no lossy copy of binary data, which could be three times as large.
 fn body_contains_any(message: &Message, texts: &[String]) -> bool {
-    let body = plain_body(message).unwrap_or(Cow::Borrowed(message.body()));
+    let body = readable_body(message, MAX_BYTES).unwrap_or(Cow::Borrowed(message.body()));
     let is_in = |part: &str| texts.iter().any(|text| part.contains(text));
     is_in("") || body.utf8_chunks().any(|chunk| !chunk.valid().is_empty() && is_in(chunk.valid()))
 }

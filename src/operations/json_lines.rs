@@ -61,6 +61,7 @@ use crate::error::{Error, ErrorKind, Result};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 use crate::message::amqp::Properties;
 use crate::message::{Message, Route};
+use crate::text::Charset;
 
 const VERSION: u32 = 1;
 
@@ -144,7 +145,8 @@ pub fn read(line: &[u8]) -> Result<Message> {
     struct Marked {
         windlass_message: Option<IgnoredAny>,
     }
-    let text = str::from_utf8(line).map_err(|_| invalid("the line is not UTF-8; save the file as UTF-8"))?;
+    let text = Charset::UTF_8.decode(line);
+    let text = &*text.map_err(|error| invalid(format!("the line is {error}; save the file as UTF-8")))?;
     let is_marked = match text.trim_start().starts_with('{') {
         true => parse::<Marked>(text)?.windlass_message.is_some(),
         false => parse::<IgnoredAny>(text).map(|_| false)?,
@@ -152,7 +154,7 @@ pub fn read(line: &[u8]) -> Result<Message> {
     if is_marked {
         return parse::<Line<'_>>(text)?.into_message();
     }
-    Ok(Message::new(line.to_vec()).with_content_type("application/json"))
+    Ok(Message::new(text.to_owned()).with_content_type("application/json"))
 }
 
 fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::codec::charset::labelled_as_utf_8;
 use crate::codec::json_of;
 use crate::error::BoxError;
 use crate::message::Message;
@@ -53,6 +54,7 @@ pub(super) fn data(message: &Message) -> Result<Option<Box<Message>>, BoxError> 
         return Ok(None);
     };
     let content_type = content_type.map(text).transpose()?.unwrap_or_else(|| "application/json".to_owned());
+    let is_binary = data.is_none() && base64.is_some();
     let body = match (data, base64) {
         (Some(data), _) if content_type.to_ascii_lowercase().contains("json") => data.get().into(),
         (Some(data), _) => text(data)?.into_bytes(),
@@ -62,5 +64,7 @@ pub(super) fn data(message: &Message) -> Result<Option<Box<Message>>, BoxError> 
         (None, None) => b"null".to_vec(),
     };
     let data = message.clone().with_body(body).with_content_type(content_type);
-    Ok(Some(Box::new(data.with_content_encoding("identity"))))
+    let data = data.with_content_encoding("identity");
+    // Only Base64 keeps the bytes of another charset.
+    Ok(Some(Box::new(if is_binary { data } else { labelled_as_utf_8(data) })))
 }

@@ -4,6 +4,7 @@
 
 mod broker;
 mod bulk;
+mod charsets;
 #[cfg(all(feature = "gzip", feature = "zstd"))]
 #[allow(dead_code, unreachable_pub)]
 #[path = "../support/compressed.rs"]

@@ -90,6 +90,23 @@ async fn the_driver_uses_the_credentials_and_the_observer_of_the_connector() {
 }
 
 #[tokio::test]
+async fn a_password_file_from_a_windows_tool_has_the_same_password() {
+    let file = std::env::temp_dir().join(format!("windlass-password-{}", std::process::id()));
+    let mut settings = Settings::new("saved://host");
+    settings.password_file = Some(file.clone());
+    let request = request_of("saved", Connector::new(settings)).await;
+    let utf_16 = "\u{feff}süß\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for content in ["süß".into(), "süß\r\n".into(), "\u{feff}süß\n".into(), utf_16] {
+        std::fs::write::<_, Vec<u8>>(&file, content).unwrap();
+        assert_eq!(request.credentials().await.unwrap().password(), Some("süß"));
+    }
+    std::fs::write(&file, b"s\xfc\xdf").unwrap();
+    let error = format!("{:?}", request.credentials().await.unwrap_err());
+    std::fs::remove_file(file).unwrap();
+    assert!(error.contains("not valid UTF-8; save it as UTF-8"), "{error}");
+}
+
+#[tokio::test]
 async fn a_built_in_or_registered_scheme_cannot_be_replaced() {
     for scheme in ["memory", "AMQP", "redis+sentinel", "kafka", "sqlite"] {
         let name = scheme.to_lowercase();

@@ -1,8 +1,11 @@
 //! Decompresses and decodes the bodies that a command shows, in bounded memory.
 
+use std::borrow::Cow;
+
 use windlass::Message;
 use windlass::codec::{Codec, Decompress, Raw, RecordViewer, SchemaId};
 use windlass::error::Chain;
+use windlass::text::Charset;
 
 use super::advice;
 
@@ -17,6 +20,8 @@ pub(crate) struct Shown {
     pub(crate) message: Message,
     /// The decompressed body, or the reason why there is none. `None` if the body is not compressed.
     pub(crate) plain: Option<Result<Plain, String>>,
+    /// The body in UTF-8, if it is a text in another charset.
+    text: Option<Plain>,
     pub(crate) decoded: Option<Decoded>,
     pub(crate) key: Option<Decoded>,
 }
@@ -25,6 +30,14 @@ pub(crate) struct Plain {
     pub(crate) start: Vec<u8>,
     /// The size of the whole body.
     pub(crate) bytes: usize,
+}
+
+impl Plain {
+    fn new(body: &[u8], room: &mut usize) -> Self {
+        let start = start(body, MIN_BYTES.max(*room)).to_vec();
+        *room = room.saturating_sub(start.len());
+        Self { start, bytes: body.len() }
+    }
 }
 
 /// A body or a key that has a schema id.
@@ -75,13 +88,15 @@ impl Shown {
         let mut json_room = MAX_BYTES;
         let mut all = Vec::new();
         for message in messages {
-            let plain = match Decompress::new(Raw).decode(&message) {
+            let body = Decompress::new(Raw).decode(&message);
+            let text = match body.as_ref().ok().and_then(|body| Charset::of(&message).ok()?.decode(body).ok())
+            {
+                Some(Cow::Owned(text)) => Some(Plain::new(text.as_bytes(), &mut room)),
+                Some(Cow::Borrowed(_)) | None => None,
+            };
+            let plain = match body {
                 Ok(body) if body == message.body() => None,
-                Ok(body) => {
-                    let start = start(&body, room.max(MIN_BYTES)).to_vec();
-                    room = room.saturating_sub(start.len());
-                    Some(Ok(Plain { start, bytes: body.len() }))
-                }
+                Ok(body) => Some(Ok(Plain::new(&body, &mut room))),
                 Err(error) => Some(Err(error.to_string())),
             };
             // The start of the body has the id, so it is not decompressed again.
@@ -96,7 +111,7 @@ impl Shown {
             let decoded = Decoded::new(id, viewer.map(|viewer| viewer.body(&message)), &mut json_room).await;
             let key = viewer.map(|viewer| viewer.key(&message));
             let key = Decoded::new(SchemaId::of_key(&message), key, &mut json_room).await;
-            all.push(Self { message, plain, decoded, key });
+            all.push(Self { message, plain, text, decoded, key });
         }
         all
     }
@@ -105,8 +120,12 @@ impl Shown {
         self.decoded.as_ref()?.json()
     }
 
+    fn readable(&self) -> Option<Result<&Plain, &String>> {
+        self.text.as_ref().map(Ok).or(self.plain.as_ref().map(Result::as_ref))
+    }
+
     pub(crate) fn body(&self) -> &[u8] {
-        match (self.json(), &self.plain) {
+        match (self.json(), self.readable()) {
             (Some(json), _) => json.as_bytes(),
             (_, Some(Ok(plain))) => &plain.start,
             _ => self.message.body(),
@@ -115,7 +134,7 @@ impl Shown {
 
     /// Returns the reason if the first `shown` bytes of [`body`](Self::body) are not the whole plain body.
     pub(crate) fn note(&self, shown: usize) -> Option<String> {
-        let (bytes, fault) = match &self.plain {
+        let (bytes, fault) = match self.readable() {
             Some(Ok(plain)) if self.json().is_none() => (plain.bytes, None),
             Some(Err(error)) => (self.body().len(), Some(format!("not decompressed: {error}"))),
             _ => (self.body().len(), None),

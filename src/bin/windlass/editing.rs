@@ -5,12 +5,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-use windlass::codec::{Codec, Decompress, Raw};
+use windlass::codec::{Codec, Text};
 use windlass::dead_letters::{DeadLetters, Edit};
-use windlass::text::shorten;
+use windlass::text::{Charset, shorten};
 use windlass::{Error, ErrorKind, Message, Result};
 
 use super::args::letters::Changes;
@@ -109,19 +108,10 @@ fn read(file: &Path) -> Result<Vec<u8>> {
             .with_source(error)
     };
     let body = files::read_bytes(file, MAX_BODY_MIB).map_err(failed)?;
-    if matches!(body[..], [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
-        return Err(
-            invalid("the file is UTF-16; save it as UTF-8").with_context("file", file.display().to_string())
-        );
-    }
-    // Some editors start a file with a byte order mark, which no JSON parser accepts.
-    match str::from_utf8(&body) {
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
-        Err(_) if serde_json::from_slice::<IgnoredAny>(&body).is_ok() => {
-            Err(invalid("the JSON file is not encoded as UTF-8; save it as UTF-8")
-                .with_context("file", file.display().to_string()))
-        }
-        Err(_) => Ok(body),
+    // The body may be binary. Only a byte order mark says that it is a text, as an editor has saved it.
+    match Charset::marked(&body) {
+        Some(_) => files::decode(&body).map(String::into_bytes).map_err(failed),
+        None => Ok(body),
     }
 }
 
@@ -137,8 +127,7 @@ impl Draft {
         let editor = editor.ok_or_else(|| {
             invalid("no change was specified; pass `--set-body` or `--file`, or set EDITOR")
         })?;
-        let old = Decompress::new(Raw).decode(message).ok().filter(|body| str::from_utf8(body).is_ok());
-        let old = old.ok_or_else(|| {
+        let old = Text.decode(message).map(String::into_bytes).map_err(|_| {
             invalid(
                 "the body is binary, so it cannot be opened in an editor; pass the new body with `--file`",
             )

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
+use windlass::text::Charset;
 use windlass::{Error, ErrorKind, Result};
 
 /// The size of the largest file with settings, certificates or a key. The library has the same limit.
@@ -22,8 +23,13 @@ pub(crate) fn read_bytes(file: &Path, max_mib: u64) -> io::Result<Vec<u8>> {
 }
 
 pub(crate) fn read_text(file: &Path) -> io::Result<String> {
-    String::from_utf8(read_bytes(file, MAX_MIB)?)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8"))
+    decode(&read_bytes(file, MAX_MIB)?)
+}
+
+pub(crate) fn decode(content: &[u8]) -> io::Result<String> {
+    Charset::UTF_8.decode(content).map(Into::into).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("the file is {error}; save it as UTF-8"))
+    })
 }
 
 pub(crate) fn read(option: &str, file: &Path) -> Result<String> {

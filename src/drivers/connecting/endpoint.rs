@@ -12,6 +12,7 @@ use crate::drivers::retention::Retention;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::small_file;
 use crate::network::url::{Dialect, Host, Url, invalid};
+use crate::text::Charset;
 
 /// The time limit for the credentials function.
 const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
@@ -139,7 +140,7 @@ fn override_hosts(hosts: &mut Vec<Host>, list: Option<&str>, port: Option<u16>) 
 
 /// Reads a password. The error lacks the path, which could be the password itself, set by mistake.
 pub(crate) fn read_password(file: &Path) -> Result<String> {
-    let text = small_file::read_to_string(file);
+    let text = small_file::read_text(file, Charset::UTF_8);
     let text =
         text.map_err(|error| invalid("cannot read the file set in `password_file`").with_source(error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

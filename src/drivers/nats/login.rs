@@ -12,6 +12,7 @@ use crate::connection::Credentials;
 use crate::error::Result;
 use crate::network::small_file;
 use crate::network::url::invalid;
+use crate::text::Charset;
 
 /// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
 #[derive(Clone, Default, Serialize)]
@@ -56,7 +57,7 @@ impl Login {
 
 /// Reads a JWT and the seed of its key, or only a seed. No error has the path or the content, which could be secret.
 fn read_creds(file: &Path) -> Result<Login> {
-    let text = small_file::read_to_string(file);
+    let text = small_file::read_text(file, Charset::UTF_8);
     let text = text.map_err(|error| invalid("cannot read the `creds` file").with_source(error))?;
     let lines = || text.lines().map(str::trim);
     let key = lines().filter(|line| line.starts_with("SU")).find_map(|seed| KeyPair::from_seed(seed).ok());

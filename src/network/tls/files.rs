@@ -12,6 +12,7 @@ use super::{Trust, Versions, certificates_in, client_config, invalid, key_in};
 use crate::connection::Tls;
 use crate::error::Result;
 use crate::network::small_file;
+use crate::text::Charset;
 
 /// The loaded form of [`Tls`].
 #[derive(Clone)]
@@ -76,6 +77,8 @@ fn read(file: &Path) -> Result<Vec<u8>> {
             "a TLS file setting contains PEM data instead of a path; set it to the path of the file",
         ));
     }
-    small_file::read(file)
+    // PEM is ASCII, but the comments around it can be in any charset.
+    small_file::read_text(file, Charset::LATIN_1)
+        .map(String::into_bytes)
         .map_err(|error| invalid(format!("cannot read `{}`", file.display())).with_source(error))
 }

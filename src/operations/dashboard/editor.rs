@@ -14,7 +14,7 @@ use super::page::{Frame, Page, render};
 use super::selection::Selection;
 use super::text::{self, Body};
 use super::{App, actions, marks};
-use crate::codec::compression::plain_body_within;
+use crate::codec::charset::readable_body;
 use crate::dead_letters::Edit;
 use crate::error::{Error, ErrorKind};
 use crate::message::Message;
@@ -54,7 +54,7 @@ pub(super) async fn form(State(app): State<Arc<App>>, Query(selection): Query<Se
 
 /// Returns the body as a text that a form shows truly, and sends back unchanged.
 fn editable(message: &Message) -> Option<String> {
-    let body = plain_body_within(message, MAX_BYTES).ok().filter(|body| body.len() <= MAX_BYTES)?;
+    let body = readable_body(message, MAX_BYTES).ok().filter(|body| body.len() <= MAX_BYTES)?;
     let mut text = String::from_utf8(body.into_owned()).ok()?;
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return (!text.contains('\r') && marks::marked(&text).next().is_none()).then_some(text);

@@ -8,7 +8,8 @@ use super::App;
 use super::page::Frame;
 use super::selection::Selection;
 use super::text::{self, Body, number, start};
-use crate::codec::compression::plain_body;
+use crate::codec::charset::readable_body;
+use crate::codec::compression::MAX_BYTES;
 use crate::message::Message;
 
 /// The limits for the shown headers: their number, and the length of each name and value.
@@ -39,7 +40,7 @@ impl MessagePage {
         facts: impl IntoIterator<Item = (&'static str, Option<String>)>,
     ) -> Self {
         let (decoded, key) = tokio::join!(app.records.body(message), app.records.key(message));
-        let body = plain_body(message);
+        let body = readable_body(message, MAX_BYTES);
         let properties = [
             ("Content type", message.content_type().map(Into::into)),
             ("Encoding", message.content_encoding().map(Into::into)),

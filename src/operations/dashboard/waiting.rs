@@ -15,7 +15,7 @@ use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
 use super::text::{self, number, start};
 use crate::codec::SchemaId;
-use crate::codec::compression::plain_body_within;
+use crate::codec::charset::readable_body;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::live::WaitingMessage;
 use crate::message::Message;
@@ -160,7 +160,7 @@ fn held_for(waiting: &WaitingMessage, now: SystemTime) -> String {
 
 /// Returns the start of the body on one line.
 fn preview(message: &Message) -> String {
-    let Ok(body) = plain_body_within(message, 256 << 10) else { return "(compressed)".into() };
+    let Ok(body) = readable_body(message, 256 << 10) else { return "(compressed)".into() };
     if let Some(id) = SchemaId::of(message) {
         return format!("(schema {id}, {} bytes)", number(body.len() as u64));
     }

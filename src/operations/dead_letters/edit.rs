@@ -5,7 +5,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::codec::compression::{plain_body, without_labels};
+use crate::codec::charset::{labelled_as_utf_8, readable_body};
+use crate::codec::compression::{MAX_BYTES, plain_body, without_labels};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 
@@ -29,7 +30,7 @@ pub struct Edit {
 }
 
 impl Edit {
-    /// Replaces the body. The new one is not compressed, even if the old one was.
+    /// Replaces the body. The new one is not compressed, and a text is in UTF-8. Labels that say otherwise are changed.
     ///
     /// With the feature `json`, a body that is JSON can only be replaced with JSON, which catches typing errors.
     pub fn with_body(self, body: impl Into<Bytes>) -> Self {
@@ -57,13 +58,13 @@ impl Edit {
         if let Some(body) = &self.body {
             if let Some(fault) = json_fault(body)
                 .or_else(|| encoding_fault(body))
-                .filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
+                .filter(|_| readable_body(&message, MAX_BYTES).is_ok_and(|old| json_fault(&old).is_none()))
             {
                 let text =
                     format!("the original body is JSON, so the new body must be valid JSON too: {fault}");
                 return Err(Error::new(ErrorKind::Invalid, "edit").with_message(text));
             }
-            message = without_labels(message).with_body(body.clone());
+            message = labelled_as_utf_8(without_labels(message)).with_body(body.clone());
         }
         let mut headers = message.headers().clone();
         for (name, value) in &self.headers {
@@ -78,7 +79,8 @@ impl Edit {
 
 /// The check of the syntax skips the content of strings, which a consumer would refuse.
 fn encoding_fault(body: &[u8]) -> Option<String> {
-    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "it is not UTF-8".to_owned())
+    (cfg!(feature = "json") && str::from_utf8(body).is_err())
+        .then(|| "it is not valid UTF-8; save it as UTF-8".to_owned())
 }
 
 #[cfg(feature = "json")]

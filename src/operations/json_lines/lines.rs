@@ -7,8 +7,7 @@ use serde::de::IgnoredAny;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use crate::error::{Error, ErrorKind, Result};
-
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+use crate::text::Charset;
 
 /// The operation of the errors that concern the whole input.
 const OPERATION: &str = "read input";
@@ -23,7 +22,7 @@ pub(super) struct Line {
 
 impl Line {
     pub(super) fn text(&self) -> &[u8] {
-        self.raw.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.raw).trim_ascii()
+        self.raw.trim_ascii()
     }
 }
 
@@ -93,9 +92,15 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             else {
                 return Ok(None);
             };
-            if number == 1 && matches!(raw[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-                return Err(Error::new(ErrorKind::Invalid, OPERATION)
-                    .with_message("the input is UTF-16; save it as UTF-8"));
+            // Files that were joined have a mark in a later line, too.
+            if let Some((charset, rest)) = Charset::marked(&raw) {
+                // The lines of UTF-16 do not end at a byte.
+                if charset != Charset::UTF_8 {
+                    return Err(Error::new(ErrorKind::Invalid, OPERATION)
+                        .with_message(format!("the input is {}; save it as UTF-8", charset.name()))
+                        .with_context("line", number.to_string()));
+                }
+                raw = rest.to_vec();
             }
             let line = Line { number, bytes, raw };
             if bytes > self.max_bytes || !line.text().is_empty() {

@@ -437,7 +437,7 @@ async fn an_edit_reads_its_file_like_a_publish() {
     assert_eq!(site.program.json("dlq peek orders").await[0]["headers"].get("coupon"), Some(&Value::Null));
     let edit = "dlq edit orders --file /dev/stdin --yes";
     site.program.feed(edit, b"{\"item\": \"gr\xf6\xdfe\"}").await.expect(2, &["save it as UTF-8"]);
-    site.program.feed(edit, b"\xff\xfe{\0}\0").await.expect(2, &["UTF-16"]);
-    site.program.feed(edit, "\u{feff}[7]").await.expect(0, &["edited and redriven"]);
+    site.program.feed(edit, b"\xff\xfe{\0}").await.expect(2, &["not valid UTF-16"]);
+    site.program.feed(edit, b"\xff\xfe[\x007\0]\0").await.expect(0, &["edited and redriven"]);
     assert_eq!(site.broker.browse("orders", 1).await.unwrap()[0].body(), "[7]");
 }

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use crate::error::{Escaped, Result};
 use crate::network::small_file;
 use crate::network::url::invalid;
+use crate::text::Charset;
 
 /// Returns the numbered lines of a service, from the first file that has it.
 pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Result<Vec<(usize, String)>> {
     let heading = format!("[{name}]");
     for file in files {
-        let text = small_file::read_to_string(&file).map_err(|error| {
+        let text = small_file::read_text(&file, Charset::UTF_8).map_err(|error| {
             invalid(format!("cannot read the service file `{}`", file.display())).with_source(error)
         })?;
         let lines = (1..).zip(text.lines().map(|line| line.trim().to_owned()));
@@ -31,7 +32,7 @@ pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Resul
 /// A file that cannot be used is no error, because the server may need no password.
 pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
     match read_private(file) {
-        Ok(text) => String::from_utf8_lossy(&text).lines().find_map(|line| password_in(line, wanted)),
+        Ok(text) => text.lines().find_map(|line| password_in(line, wanted)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
             tracing::warn!(
@@ -44,12 +45,12 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
     }
 }
 
-fn read_private(file: &Path) -> io::Result<Vec<u8>> {
+fn read_private(file: &Path) -> io::Result<String> {
     #[cfg(unix)]
     if std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(file)?) & 0o077 != 0 {
         return Err(io::Error::other("the file is accessible to other users; run `chmod 600` on it"));
     }
-    small_file::read(file)
+    small_file::read_text(file, Charset::UTF_8)
 }
 
 fn password_in(mut line: &str, wanted: [&str; 4]) -> Option<String> {

@@ -1,0 +1,79 @@
+//! Finds the charset that a message declares, and reads its body in that charset.
+
+use std::borrow::Cow;
+
+use super::compression::{label_words, plain_body_within};
+use crate::error::BoxError;
+use crate::message::Message;
+use crate::text::Charset;
+
+impl Charset {
+    /// Returns the charset of the content type, or else that of the content encoding, where Spring AMQP and Celery put it.
+    ///
+    /// # Errors
+    ///
+    /// If the content type has an unknown charset.
+    pub fn of(message: &Message) -> Result<Self, BoxError> {
+        let Some(label) = message.content_type().and_then(parameter) else {
+            return Ok(in_content_encoding(message).unwrap_or(Self::UTF_8));
+        };
+        Self::named(label).ok_or_else(|| {
+            format!(
+                "the charset `{label:.40}` of the content type is not supported; change the producer to send \
+                 UTF-8"
+            )
+            .into()
+        })
+    }
+}
+
+/// Returns the value of the parameter `charset`.
+fn parameter(content_type: &str) -> Option<&str> {
+    let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    let (_, value) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))?;
+    Some(value.trim().trim_matches(['"', '\''])).filter(|value| !value.is_empty())
+}
+
+pub(super) fn in_content_encoding(message: &Message) -> Option<Charset> {
+    label_words(message.content_encoding()?).find_map(Charset::named)
+}
+
+/// Returns the text of `body`, which is the decompressed body of the message.
+pub(super) fn text_of<'a>(message: &Message, body: &'a [u8]) -> Result<Cow<'a, str>, BoxError> {
+    Charset::of(message)?.decode(body).map_err(|error| {
+        let labels = match message.content_encoding() {
+            Some(label) => format!("its content encoding is `{label:.40}`"),
+            None => "it has no content encoding".to_owned(),
+        };
+        format!(
+            "the body is {error}, and {labels}; in the producer, set the content encoding of a compressed body \
+             (gzip, deflate, zstd or lz4), or the `charset` in the content type"
+        )
+        .into()
+    })
+}
+
+/// Returns the body for people: decompressed, and in UTF-8 if it is text in another charset.
+pub(crate) fn readable_body(message: &Message, max_bytes: usize) -> Result<Cow<'_, [u8]>, BoxError> {
+    let body = plain_body_within(message, max_bytes)?;
+    Ok(match text_of(message, &body) {
+        Ok(Cow::Owned(text)) => Cow::Owned(text.into_bytes()),
+        Ok(Cow::Borrowed(_)) | Err(_) => body,
+    })
+}
+
+/// Replaces the label of another charset, for a message whose body has become UTF-8.
+pub(crate) fn labelled_as_utf_8(mut message: Message) -> Message {
+    if in_content_encoding(&message).is_some_and(|charset| charset != Charset::UTF_8) {
+        message = message.without_content_encoding();
+    }
+    let content_type = message.content_type().unwrap_or_default();
+    match parameter(content_type).filter(|label| Charset::named(label) != Some(Charset::UTF_8)) {
+        Some(label) => {
+            let (kind, parameters) = content_type.split_once(';').unwrap_or_default();
+            let content_type = format!("{kind};{}", parameters.replace(label, "utf-8"));
+            message.with_content_type(content_type)
+        }
+        None => message,
+    }
+}
