@@ -68,9 +68,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::trace::are_spans_enabled;
 use crate::queue::missing;
-use crate::source::{
-    MessageSource, ReadStats, SourceOptions, discard_dead_letters, name_group, read_stats_with,
-};
+use crate::source::{MessageSource, ReadStats, SourceOptions, describe};
 
 /// A connection to a broker. Clones share it.
 ///
@@ -178,19 +176,18 @@ impl Broker {
     ) -> Result<Arc<dyn MessageSource>> {
         let view = self.view(queue, options)?;
         let source = self.call("open", |backend| backend.source(view)).await?;
-        if options.discard_dead_letters {
-            discard_dead_letters(&*source);
-        }
-        read_stats_with(&*source, self.stats_reader(queue, options, source.capabilities().partitioned));
-        if let Some(group) = &options.group {
-            name_group(&*source, group);
-        }
+        let read_stats = self.stats_reader(queue, options, source.capabilities().partitioned);
+        describe(&*source, |state| {
+            state.discards_dead_letters = options.discard_dead_letters;
+            state.read_stats = Some(read_stats);
+            options.group.iter().for_each(|group| state.set_group(group));
+        });
         self.0.sources.add(source)
     }
 
     fn stats_reader(&self, queue: &str, options: &SourceOptions, is_partitioned: bool) -> ReadStats {
         let arguments = (self.clone(), queue.to_owned(), options.clone());
-        Box::new(move || {
+        Arc::new(move || {
             let (broker, queue, options) = arguments.clone();
             Box::pin(async move {
                 // Kafka's `stats` count a retry as delayed even when it is due.

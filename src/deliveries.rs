@@ -11,11 +11,7 @@
 //! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::from_a_client_loop).
 
 mod delivery;
-mod exit;
-mod isolation;
-mod order;
 mod receiver;
-mod tracker;
 
 use std::sync::Arc;
 
@@ -28,9 +24,6 @@ use crate::codec::Codec;
 use crate::error::Result;
 use crate::handler::Decoder;
 use crate::source::MessageSource;
-
-/// The target of the logs of streams.
-const LOG: &str = "windlass::deliveries";
 
 impl dyn MessageSource {
     /// Returns the messages of this source as a stream.
@@ -122,13 +115,15 @@ pub trait MessageSourceExt: MessageSource + Sized {
 impl<S: MessageSource> MessageSourceExt for S {}
 
 fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T>) -> Payloads<T> {
-    let next = |state: Option<(Receiver, _)>| async move {
+    let next = |state: Option<(Box<Receiver>, _)>| async move {
         let (mut receiver, decoder) = state?;
         let item = receiver.next(&decoder).await;
         let state = item.is_ok().then_some((receiver, decoder));
         Some((item, state))
     };
-    stream::unfold(Some((Receiver::new(source), decoder)), next).fuse().boxed()
+    // The program can set the limits of the source until the first poll.
+    let start = async move { stream::unfold(Some((Box::new(Receiver::new(source)), decoder)), next) };
+    stream::once(start).flatten().fuse().boxed()
 }
 
 /// The messages of a source as a stream.

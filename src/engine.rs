@@ -48,13 +48,13 @@ mod settle;
 mod shared;
 mod state;
 mod sweep;
-mod wrapper;
 
 use std::fmt;
 use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 
 pub use driver::{Action, Credit, Driver, Fetch};
 pub use facts::SourceFacts;
@@ -65,10 +65,8 @@ use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
-use crate::message::Message;
 use crate::source::{
-    Capabilities, Delivery, Destination, EngineState, Health, Internals, KeyFacts, MessageSource, Nack,
-    Prefetch, Receipt, RetryLimits, Settlement,
+    Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Reader, Receipt, Settlement, SourceState,
 };
 
 /// A [`MessageSource`] on top of a [`Driver`].
@@ -124,11 +122,22 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn set_prefetch(&self, mut limits: Prefetch) -> bool {
-        if limits.messages != usize::MAX && self.0.is_keyed_by_single_consumer() {
+        let known = SourceState::of(self);
+        if limits.messages != usize::MAX && known.is_keyed_by_single_consumer() {
             limits.of_single_consumer.get_or_insert(limits.messages);
         }
-        limits.ordered |= self.0.driver.facts().keys.is_left_to_consumer;
-        self.0.with(|state| state.budget.limits = limits);
+        limits.ordered |= known.keys.is_left_to_consumer;
+        // The program can change the limits of a stream that already reads.
+        if limits.reader == Reader::default() {
+            limits.reader = known.prefetch.reader;
+        }
+        if limits.reader.counts_crashes {
+            self.0.driver.watch_crashes();
+        }
+        self.0.with(|state| {
+            state.budget.limits = limits;
+            self.0.publish(state);
+        });
         true
     }
 
@@ -140,18 +149,8 @@ impl<D: Driver> MessageSource for Engine<D> {
         Box::pin(self.0.receive(max, move |state| self.0.deliver_batch(state, max)))
     }
 
-    fn internals(&self) -> Option<Internals<'_>> {
-        Some(Internals {
-            blockage: &self.0.blockage,
-            lease_changes: &self.0.lease.changes,
-            state: &*self.0,
-            streams: &self.0.streams,
-            keys: &self.0.keys,
-            is_wrapped: &self.0.wrapper.exists,
-            read_stats: &self.0.read_stats,
-            group: &self.0.group,
-            discards_dead_letters: &self.0.discards_dead_letters,
-        })
+    fn watched_state(&self) -> Option<&watch::Sender<SourceState>> {
+        Some(&self.0.watched)
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
@@ -191,53 +190,6 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.0.close())
-    }
-}
-
-impl<D: Driver> EngineState for Shared<D> {
-    fn in_flight(&self, receipt: &Receipt) -> Option<Message> {
-        self.with(|state| state.buffer.message(receipt).cloned())
-    }
-
-    fn restore(&self, receipts: Vec<Receipt>) {
-        self.with(|state| receipts.iter().for_each(|receipt| state.buffer.restore(receipt.duplicate())));
-        self.arrived.notify_waiters();
-    }
-
-    fn prefetch(&self) -> Prefetch {
-        self.with(|state| state.budget.limits)
-    }
-
-    fn watch_crashes(&self) {
-        self.with(|state| state.crashes.is_wanted = true);
-        self.driver.watch_crashes();
-    }
-
-    fn holds_retries(&self) -> bool {
-        self.with(|state| state.delayed.held_bytes() > 0)
-    }
-
-    fn key_facts(&self) -> KeyFacts {
-        self.driver.facts().keys
-    }
-
-    fn is_keyed_by_single_consumer(&self) -> bool {
-        let facts = self.driver.facts();
-        facts.keys.is_left_to_consumer && facts.has_single_consumer
-    }
-
-    fn retry_limits(&self) -> RetryLimits {
-        self.driver.facts().retry_limits
-    }
-
-    fn dead_letter_destination(&self, message: &Message) -> Destination {
-        if self.discards() { Destination::Discarded } else { self.driver.dead_letter_destination(message) }
-    }
-
-    fn has_order(&self) -> bool {
-        self.capabilities.partitioned
-            || self.driver.facts().has_single_consumer
-            || self.with(|state| state.budget.limits.ordered)
     }
 }
 

@@ -45,7 +45,7 @@
 //! their crashes. Only a duplicate can arrive after a later message. Only such an outbox passes on the mark of
 //! [`Message::latest_only`], and only for a message that is ordered by its own key.
 //!
-//! In a plain queue, it holds only while a single relay runs without a crash, and the relay warns when it sees another. It
+//! In a plain queue, it holds only while a single relay runs without a crash, and nothing warns of a second one. The relay
 //! also reads at most 2,000 messages past those that wait. To convert such an outbox, run
 //! `windlass convert outbox --max-per-key 1`.
 //!

@@ -7,12 +7,11 @@ mod background;
 pub(crate) mod crashes;
 mod custom;
 mod dead_letter;
-pub(crate) mod defaults;
 mod destination;
 mod drop_guard;
+mod drops;
 #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
 mod foreign_failure;
-mod internals;
 mod keeper;
 mod keys;
 mod options;
@@ -21,36 +20,35 @@ mod receipt;
 mod retry_in_place;
 mod retry_limits;
 mod settlement;
+mod state;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all, ready};
+use tokio::sync::watch;
 
 pub use dead_letter::DeadLetter;
 pub use options::{Body, SourceOptions};
-pub(crate) use prefetch::PartitionLimits;
 pub use prefetch::Prefetch;
+pub(crate) use prefetch::{PartitionLimits, Reader};
 pub use receipt::Receipt;
 pub use settlement::{Cause, Nack, Settlement};
 
-pub(crate) use background::BackgroundKeeper;
+pub(crate) use background::{Background, BackgroundKeeper};
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
 pub(crate) use destination::{Destination, log_dead_letter};
 pub(crate) use drop_guard::DropGuard;
-pub(crate) use internals::{
-    BeforeClose, Blockage, EngineState, Internals, ReadStats, Streams, dead_letter_destination,
-    discard_dead_letters, group_of, innermost, is_keyed_by_single_consumer, key_facts, name_group,
-    read_stats_with,
-};
+pub(crate) use drops::Drops;
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub use keys::KeyFacts;
-pub(crate) use keys::{KeySignals, LastKeyFacts};
+pub(crate) use keys::LastKeyFacts;
+pub(crate) use receipt::Issuer;
 pub(crate) use retry_in_place::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
+pub(crate) use state::{Blockage, ReadStats, SourceState, describe, engine_state, innermost, key_facts};
 
-use self::defaults::Method;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result, catch_started};
 use crate::message::Message;
@@ -125,29 +123,29 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// The first error on the way. The source is closed anyway.
     fn close(&self) -> BoxFuture<'_, Result<()>> {
-        Method::Close.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::close)
+        self.inner_source().map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::close)
     }
 
     /// Returns the name of the queue, for logs, metrics and the keys of an inbox. Default: `unnamed`.
     fn queue_name(&self) -> &str {
-        Method::QueueName.delegate(self).map_or("unnamed", MessageSource::queue_name)
+        self.inner_source().map_or("unnamed", MessageSource::queue_name)
     }
 
     /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`. Default: `custom`.
     fn system(&self) -> &'static str {
-        Method::System.delegate(self).map_or("custom", MessageSource::system)
+        self.inner_source().map_or("custom", MessageSource::system)
     }
 
     /// Returns the abilities of the broker. Default: [`Capabilities::new`].
     ///
     /// A source that declares a lease must implement [`extend`](Self::extend).
     fn capabilities(&self) -> Capabilities {
-        Method::Capabilities.delegate(self).map_or_else(Capabilities::new, MessageSource::capabilities)
+        self.inner_source().map_or_else(Capabilities::new, MessageSource::capabilities)
     }
 
     /// Returns the state of the source, for health checks. Default: `Ready`.
     fn health(&self) -> Health {
-        Method::Health.delegate(self).map_or(Health::Ready, MessageSource::health)
+        self.inner_source().map_or(Health::Ready, MessageSource::health)
     }
 
     /// Returns the clock that its consumers use. Default: the real time.
@@ -196,20 +194,20 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// `Stale` as for [`ack`](Self::ack), or the error of the broker.
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
-        match Method::Extend.delegate(self) {
+        match self.inner_source() {
             Some(inner) => inner.extend(receipt),
             None if self.capabilities().lease.is_some() => Box::pin(ready(Err(lease_without_extend()))),
             None => Box::pin(ready(Ok(()))),
         }
     }
 
-    /// Sets the limits for fetching messages in advance. Returns false if the source ignores them, as the default does.
+    /// Sets the limits for fetching messages in advance. Returns false if the source cannot keep to them.
     ///
     /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::prefetch) when it starts. After false, it
-    /// does not read past busy keys, because the source might requeue its buffer out of order. A source without a buffer
-    /// can just return true.
+    /// does not read past busy keys, because the source might requeue its buffer out of order. Default: true, which is right
+    /// for a source without a buffer.
     fn set_prefetch(&self, limits: Prefetch) -> bool {
-        self.inner_source().is_some_and(|inner| inner.set_prefetch(limits))
+        self.inner_source().is_none_or(|inner| inner.set_prefetch(limits))
     }
 
     /// Marks a received message as waiting, or as in use again. Only messages in use delay the move of a
@@ -218,7 +216,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Returns false if the partition is moving, or the delivery has ended. Then do not handle the message, because it is
     /// delivered again. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
-        Method::SetInUse.delegate(self).is_none_or(|inner| inner.set_in_use(receipt, in_use))
+        self.inner_source().is_none_or(|inner| inner.set_in_use(receipt, in_use))
     }
 
     /// Returns prefetched messages to the queue, so that other consumers get them, unless the broker is
@@ -231,7 +229,7 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// The first error of the broker. The source keeps trying to return the messages.
     fn release(&self) -> BoxFuture<'_, Result<()>> {
-        Method::Release.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::release)
+        self.inner_source().map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::release)
     }
 
     /// Releases the source, and requeues these received messages ahead of the prefetched ones, to keep their order.
@@ -253,12 +251,13 @@ pub trait MessageSource: Send + Sync + 'static {
         })
     }
 
-    /// Returns the private interface of an engine.
+    /// Returns the state of an engine.
     ///
-    /// A wrapper that awaits something after it has received a message would lose that message to a consumer that polls
-    /// once. So wrappers keep the default.
+    /// A consumer may poll `receive_batch` of a source that has one once, and drop it, to take only the messages that are
+    /// there. A wrapper that awaits something after it has received a message would lose that message, so wrappers keep the
+    /// default.
     #[doc(hidden)]
-    fn internals(&self) -> Option<Internals<'_>> {
+    fn watched_state(&self) -> Option<&watch::Sender<SourceState>> {
         None
     }
 }
@@ -347,6 +346,11 @@ impl Capabilities {
     pub fn with_partitioned(mut self, partitioned: bool) -> Self {
         self.partitioned = partitioned;
         self
+    }
+
+    /// Returns true if these are the capabilities of a source that declares none.
+    pub(crate) fn are_default(self) -> bool {
+        self == Self::new() && !self.wait_queues
     }
 
     pub(crate) fn with_wait_queues(mut self, wait_queues: bool) -> Self {

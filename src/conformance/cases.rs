@@ -10,7 +10,7 @@ use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use super::Harness;
-use super::declared::{NO_CLOSE, NO_CUTS, has_close, has_extend, try_cut};
+use super::declared::{NO_CLOSE, NO_CUTS, has_close, has_engine, has_extend, try_cut};
 use super::lease::Lease;
 use super::partitions::{hand_over, open_two, take_turns};
 use super::skips::Case;
@@ -24,7 +24,6 @@ use super::steps::{
 };
 use crate::error::ErrorKind;
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::defaults::{Method, relies_on_defaults};
 use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
 
 pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
@@ -344,7 +343,7 @@ pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &C
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
     let a = next(&source, "a").await;
-    if a.receipt.has_token() || relies_on_defaults(&*source) {
+    if a.receipt.has_token() || !has_engine(&source) {
         return harness.skips.all("the source is not required to recognize its own receipts");
     }
     release(&source).await;
@@ -556,7 +555,7 @@ pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harn
     expect_sample(&letter);
     let record = DeadLetter::of(&letter).expect("a dead letter has a record");
     assert_eq!((record.cause, record.attempts), (cause, 2));
-    if !Method::QueueName.is_default(|| source.queue_name()) {
+    if source.queue_name() != "unnamed" {
         assert_eq!(record.queue, source.queue_name());
     }
 }
@@ -665,7 +664,7 @@ pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harn
     for round in 0..25 {
         let source = open(harness).await;
         let delivery = next(&source, "a").await;
-        if round > 0 && delivery.message.unsettled_deliveries() == 0 && relies_on_defaults(&*source) {
+        if round > 0 && delivery.message.unsettled_deliveries() == 0 && !has_engine(&source) {
             harness.skips.part(NOT_COUNTED);
         } else if harness.counts_unsettled() {
             assert_eq!(delivery.message.unsettled_deliveries(), round);
@@ -810,14 +809,12 @@ pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &Cas
     let error =
         soon("a receive on a closed source", source.receive()).await.expect_err("the source is closed");
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Closed, false));
-    if has_extend(&source, &a.receipt) {
+    if has_extend(&source) {
         expect_stale("an extension", source.extend(&a.receipt)).await;
     }
     expect_stale("an ack", source.ack(a.receipt)).await;
     expect_stale("a nack", source.nack(b.receipt, Nack::dead_letter("test"))).await;
-    if !Method::Health.is_default(|| source.health()) {
-        assert_eq!(source.health(), Health::Closed);
-    }
+    assert_eq!(source.health(), Health::Closed);
     lease.expect_all(&open(harness).await, &["a".into(), "b".into()]).await;
 }
 

@@ -4,25 +4,28 @@ use super::Harness;
 use super::skips::Case;
 use super::steps::{Source, soon};
 use crate::error::ErrorKind;
-use crate::source::defaults::Method;
-use crate::source::{Receipt, innermost};
+use crate::source::{Health, engine_state};
 
-pub(super) const NO_CLOSE: &str = "the source does not implement `close`";
+pub(super) const NO_CLOSE: &str = "the source does not report `Health::Closed` after `close`";
 pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connections`";
 
-/// Returns true if sources of this kind implement `close`. Unless it is an engine, only closing another one shows that.
+pub(super) fn has_engine(source: &Source) -> bool {
+    engine_state(&**source).is_some()
+}
+
+/// Returns true if a source of this kind reports that it is closed. Unless it is an engine, only closing another one shows that.
 pub(super) async fn has_close<H: Harness>(harness: &Case<H>, source: &Source) -> bool {
-    if innermost(&**source).internals().is_some() {
+    if has_engine(source) {
         return true;
     }
     let other = soon("opening a source", harness.source()).await.expect("open a source");
-    let (closed, is_default) = Method::Close.observe(|| other.close());
-    soon("closing", closed).await.expect("close");
-    !is_default
+    soon("closing", other.close()).await.expect("close");
+    other.health() == Health::Closed
 }
 
-pub(super) fn has_extend(source: &Source, receipt: &Receipt) -> bool {
-    !Method::Extend.is_default(|| source.extend(receipt))
+/// Returns true if `extend` must notice a stale delivery. Without leases, its default may succeed.
+pub(super) fn has_extend(source: &Source) -> bool {
+    has_engine(source) || source.capabilities().lease.is_some()
 }
 
 /// Cuts the connections. Returns false if the harness cannot do that.

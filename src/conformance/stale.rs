@@ -52,7 +52,7 @@ async fn settle_late<H: Harness>(harness: &Case<H>, successor: Successor) {
     for id in &ids {
         stale.push(next(&source, id).await.receipt);
     }
-    let can_extend = harness.capabilities().lease.is_some() || has_extend(&source, &stale[0]);
+    let can_extend = has_extend(&source);
     release(&source).await;
     if !take_back(harness).await {
         return harness.skips.all(if harness.capabilities().lease.is_some() {

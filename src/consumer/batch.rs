@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::callee::Together;
-use super::decision::erase;
+use super::callee::{Callee, Together};
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
+use super::on_result::erase;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::RateLimit;
+use super::setters::setters;
 use super::settings::Settings;
 use super::status::ShutdownReport;
 use crate::broker::{Broker, SharedLimit};
@@ -56,7 +57,8 @@ use crate::source::{MessageSource, Settlement};
 pub struct BatchConsumer<H, T> {
     decoder: Decoder<T>,
     settings: Settings,
-    handler: PhantomData<H>,
+    handler: Box<dyn Callee>,
+    types: PhantomData<H>,
 }
 
 impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
@@ -85,14 +87,14 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
 
     fn with_decoder(source: Arc<dyn MessageSource>, decoder: Decoder<T>, handler: H) -> Self {
         let name = handler.batch_handler_name().into();
-        let settings = Settings::new(source, Box::new(Together(handler, decoder.clone())), name);
-        Self { decoder, settings, handler: PhantomData }
+        let handler = Box::new(Together(handler, decoder.clone()));
+        Self { decoder, settings: Settings::new(source, name), handler, types: PhantomData }
             .max_batch_size(100)
             .max_batch_wait(Duration::from_millis(100))
     }
 }
 
-// Without bounds, so that a wrong handler causes one error, and not one for each method.
+/// # Batches
 impl<H, T: 'static> BatchConsumer<H, T> {
     /// Sets the largest number of messages in a batch. Default: 100.
     pub fn max_batch_size(mut self, messages: usize) -> Self {
@@ -107,135 +109,12 @@ impl<H, T: 'static> BatchConsumer<H, T> {
         self
     }
 
-    /// Sets how many batches are handled at once. Default: 1.
-    pub fn max_concurrent(mut self, max: usize) -> Self {
-        self.settings.max_concurrent = max;
-        self
-    }
-
-    /// Like [`QueueConsumer::rate_limit`](super::QueueConsumer::rate_limit). A batch is one call.
-    pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
-        self.settings.rate_limit = Some(RateLimit { calls, period });
-        self
-    }
-
-    /// Like [`QueueConsumer::shared_limit`](super::QueueConsumer::shared_limit). A batch is one call.
-    pub fn shared_limit(mut self, limit: SharedLimit) -> Self {
-        self.settings.shared_limits.push(limit);
-        self
-    }
-
-    /// Like [`QueueConsumer::max_per_key`](super::QueueConsumer::max_per_key). It counts the messages in all running
-    /// batches.
-    pub fn max_per_key<K: Into<String>>(
-        mut self,
-        max: usize,
-        key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
-    ) -> Self {
-        self.settings.per_key.push((max, KeyOf::new(key)));
-        self
-    }
-
-    /// Like [`QueueConsumer::ordered_by`](super::QueueConsumer::ordered_by). A batch has at most one message of each
-    /// key.
-    pub fn ordered_by<K: Into<String>>(
-        mut self,
-        key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
-    ) -> Self {
-        self.settings.ordered_by = Some(KeyOf::new(key));
-        self
-    }
-
-    /// Like [`QueueConsumer::ordered_by_key`](super::QueueConsumer::ordered_by_key).
-    pub fn ordered_by_key(mut self) -> Self {
-        self.settings.ordered_by = Some(KeyOf::Own);
-        self
-    }
-
-    /// Like [`QueueConsumer::ordered_by_payload`](super::QueueConsumer::ordered_by_payload).
-    pub fn ordered_by_payload<K: Hash>(mut self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
-        self.settings.ordered_by = Some(KeyOf::of_payload(self.decoder.clone(), key));
-        self
-    }
-
-    /// Like [`QueueConsumer::max_per_payload_key`](super::QueueConsumer::max_per_payload_key).
-    pub fn max_per_payload_key<K: Hash>(
-        mut self,
-        max: usize,
-        key: impl Fn(&T) -> K + Send + Sync + 'static,
-    ) -> Self {
-        self.settings.per_key.push((max, KeyOf::of_payload(self.decoder.clone(), key)));
-        self
-    }
-
-    /// Like [`QueueConsumer::timeout`](super::QueueConsumer::timeout), for a whole batch.
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.settings.timeout = Some(limit);
-        self
-    }
-
-    /// Like [`QueueConsumer::named`](super::QueueConsumer::named).
-    pub fn named(mut self, name: impl Into<String>) -> Self {
-        self.settings.handler_name = name.into().into();
-        self
-    }
-
     /// Like [`QueueConsumer::on_result`](super::QueueConsumer::on_result), for each message.
     pub fn on_result(
         mut self,
         decide: impl Fn(&Result<(), HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     ) -> Self {
         self.settings.on_result = Some(erase(decide));
-        self
-    }
-
-    /// Like [`QueueConsumer::retry_policy`](super::QueueConsumer::retry_policy).
-    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.settings.retry_policy = policy;
-        self
-    }
-
-    /// Like [`QueueConsumer::on_event`](super::QueueConsumer::on_event), for each message.
-    pub fn on_event(mut self, observe: impl Fn(&ConsumerEvent) + Send + Sync + 'static) -> Self {
-        self.settings.on_event.push(Box::new(observe));
-        self
-    }
-
-    /// Like [`QueueConsumer::drain_timeout`](super::QueueConsumer::drain_timeout).
-    pub fn drain_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.drain_timeout = timeout;
-        self
-    }
-
-    /// Like [`QueueConsumer::stop_when_idle`](super::QueueConsumer::stop_when_idle).
-    pub fn stop_when_idle(mut self, duration: Duration) -> Self {
-        self.settings.idle_timeout = Some(duration);
-        self
-    }
-
-    /// Like [`QueueConsumer::readiness`](super::QueueConsumer::readiness).
-    pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
-        self.settings.readiness = Some(ready);
-        self
-    }
-
-    /// Like [`QueueConsumer::circuit_breaker`](super::QueueConsumer::circuit_breaker). A batch is one call, which
-    /// succeeds if one of its messages does.
-    pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
-        self.settings.circuit_breaker = Some(breaker);
-        self
-    }
-
-    /// Limits the number of messages that the consumer holds beyond one batch for each worker. Default: 2,000.
-    pub fn max_prefetch(mut self, messages: usize) -> Self {
-        self.settings.max_prefetch = messages;
-        self
-    }
-
-    /// Like [`QueueConsumer::max_prefetch_bytes`](super::QueueConsumer::max_prefetch_bytes). A batch that exceeds this
-    /// size starts at once.
-    pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
-        self.settings.max_prefetch_bytes = bytes;
         self
     }
 
@@ -246,7 +125,7 @@ impl<H, T: 'static> BatchConsumer<H, T> {
     /// The errors of [`QueueConsumer::start`](super::QueueConsumer::start). `Invalid` if `max_batch_size` is 0 or over
     /// 10,000, or if `max_batch_wait` is over 10 minutes.
     pub fn start(self) -> Result<ConsumerHandle> {
-        self.settings.start()
+        self.settings.start(self.handler)
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.
@@ -258,6 +137,8 @@ impl<H, T: 'static> BatchConsumer<H, T> {
         self.start()?.run(shutdown).await
     }
 }
+
+setters!(BatchConsumer<H, T>);
 
 impl<H, T> fmt::Debug for BatchConsumer<H, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

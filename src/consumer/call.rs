@@ -1,6 +1,7 @@
 //! Calls the handler for a message or a batch, within the user's limits.
 
 use std::iter::repeat_n;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -9,13 +10,18 @@ use futures::future::select;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::callee::{Callee, Output, Results};
+use super::callee::{Callee, Results};
 use super::control::Control;
-use super::decision::{self, OnResult};
 use super::in_flight::{Batch, InFlight};
-use super::span;
+use super::lifecycle;
+use super::on_result::{OnResult, Output, default_on_result};
+use super::span::{self, LOG};
+use super::verdict::Verdict;
+use crate::error::{Escaped, panic_text};
 use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
-use crate::source::crashes;
+use crate::message::Message;
+use crate::source::{Cause, Nack, Settlement};
+use crate::warnings::limited_error;
 
 /// The result for one message.
 struct Ended {
@@ -33,46 +39,52 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// Calls the handler once, with the messages that [may reach it](decision::start). Decides on each.
+    /// Calls the handler once, with the messages that [may reach it](lifecycle::start). Gives each its verdict.
     pub(super) async fn handle(&self, batch: &mut [Box<InFlight>], origin: &Arc<Origin>) {
         // The token of the first message is that of the whole call.
-        let Some(first) = batch.iter().find_map(|in_flight| in_flight.decision.record.clone()) else {
+        let Some(first) = batch.iter().find_map(|in_flight| in_flight.call.record.clone()) else {
             return;
         };
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
         let mut contexts = Batch::with_capacity(batch.len());
         batch.iter_mut().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
         let spans =
-            batch.iter().filter(|in_flight| in_flight.is_called()).map(|in_flight| &in_flight.decision.span);
+            batch.iter().filter(|in_flight| in_flight.call.is_made).map(|in_flight| &in_flight.call.span);
         let (span, mut results) = (span::of_call(&self.control, spans), Batch::new());
         select(
             pin!(self.call(&mut contexts, &first, &mut results).instrument(span)),
             pin!(self.control.interrupt.cancelled()),
         )
         .await;
-        for (in_flight, ended) in
-            batch.iter_mut().filter(|in_flight| in_flight.is_called()).zip(results.drain(..))
-        {
-            self.decide(in_flight, ended);
+        let (mut results, mut first_failed) = (results.drain(..), None);
+        for in_flight in batch.iter_mut().filter(|in_flight| in_flight.call.is_made) {
+            // An interrupted call has no results.
+            let ended = results.next();
+            if ended.as_ref().is_some_and(|ended| !ended.is_handled) {
+                (in_flight.call.is_made, in_flight.call.record) = (false, None);
+            }
+            in_flight.verdict = match ended.map(|ended| ended.result) {
+                Some(result) if !self.is_cut_short(&result) => {
+                    self.decide(in_flight, result, &mut first_failed)
+                }
+                _ => Verdict::interrupted(Outcome::Interrupted),
+            };
+            span::end(in_flight);
         }
     }
 
     /// Adds the context of a message, if it may reach the handler. All messages of a batch share `token`.
     fn begin(
         &self,
-        InFlight { message, decision, place, .. }: &mut InFlight,
+        in_flight: &mut InFlight,
         origin: &Arc<Origin>,
         token: Option<&CancellationToken>,
         contexts: &mut Batch<Context>,
     ) {
-        let Some(record) = decision.record.clone() else { return };
-        let Control { queue, capabilities, rules, .. } = &*self.control;
-        if let Some(suspicion) = place.suspicion {
-            crashes::announce(queue, message, suspicion, *capabilities, rules.limits_deliveries);
-        } else if rules.fixed_prefetch.is_some() {
-            crashes::announce_beside_others(queue, message);
-        }
-        (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
+        let Some(record) = in_flight.call.record.clone() else { return };
+        lifecycle::announce(&self.control, in_flight);
+        let InFlight { message, call, place, .. } = in_flight;
+        call.span = span::of_message(&self.control, message);
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));
         contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));
     }
@@ -108,22 +120,42 @@ impl Caller {
         }
     }
 
-    fn decide(&self, in_flight: &mut InFlight, Ended { result, is_handled }: Ended) {
-        // A shutdown has caused such a failure, so the message stays interrupted, and is requeued.
-        let is_cut_short = matches!(&result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning));
-        if !(is_cut_short && self.control.shutdown.is_cancelled()) {
-            decision::decide(&self.control, self.on_result.as_ref(), in_flight, result);
+    /// Returns true if a shutdown has caused this failure, so that it says nothing about the message.
+    fn is_cut_short(&self, result: &Result<Output, HandlerError>) -> bool {
+        matches!(result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning))
+            && self.control.shutdown.is_cancelled()
+    }
+
+    fn decide(
+        &self,
+        in_flight: &InFlight,
+        result: Result<Output, HandlerError>,
+        first_failed: &mut Option<Message>,
+    ) -> Verdict {
+        // A router ignores some kinds without a call.
+        let is_ignored = result.is_ok() && !in_flight.call.is_made;
+        let outcome = if is_ignored { Outcome::NotCalled } else { Outcome::of(&result) };
+        let chosen = self.choose(result, &in_flight.message);
+        if matches!(chosen, Settlement::Nack(_)) {
+            first_failed.get_or_insert_with(|| in_flight.message.clone());
         }
-        if !is_handled {
-            in_flight.decision.record = None;
-            if matches!(in_flight.decision.outcome, Outcome::Done) {
-                in_flight.decision.outcome = Outcome::NotCalled;
-            }
-        }
-        // An ack is final, and may wait for others. The retry policy can still change a nack.
-        if in_flight.is_acked() {
-            span::end(&mut in_flight.decision);
-        }
+        let retries = Some(&self.control.retry_policy);
+        self.control.decide(in_flight, outcome, chosen, retries, first_failed.as_ref())
+    }
+
+    /// Asks `on_result`, or the default mapping, for the settlement of a result.
+    fn choose(&self, result: Result<Output, HandlerError>, message: &Message) -> Settlement {
+        let Some(on_result) = &self.on_result else { return default_on_result(&result) };
+        catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
+            let Control { warnings, clock, queue, .. } = &*self.control;
+            let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
+            limited_error!(
+                warnings.on_result_panics, clock.now(), target: LOG, queue = &**queue, id = message.id(),
+                cause = %Escaped(&cause),
+                "`on_result` panicked, so the message is treated as failed and follows the retry policy"
+            );
+            Nack::retry(cause).into()
+        })
     }
 }
 

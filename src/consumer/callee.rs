@@ -2,7 +2,6 @@
 //!
 //! The user's crate compiles this file again for each handler, so it leaves all other work to its caller.
 
-use std::any::Any;
 use std::pin::pin;
 use std::task::Poll;
 
@@ -10,10 +9,8 @@ use futures::future::{BoxFuture, join, join_all};
 use futures::poll;
 
 use super::in_flight::Batch;
+use super::on_result::Output;
 use crate::handler::{BatchContext, BatchHandler, BatchResult, Context, Decoder, Handler, HandlerError};
-
-/// The value of a successful call. For `()`, the box allocates nothing.
-pub(super) type Output = Box<dyn Any + Send>;
 
 /// The errors of the messages that have no payload, each with its place in the call.
 pub(super) type Failures = Vec<(usize, HandlerError)>;

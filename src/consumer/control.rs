@@ -1,4 +1,4 @@
-//! Shares the scheduler among the tasks of a consumer, and wakes those for which its answer has changed.
+//! Shares the scheduler among the tasks of a consumer or a stream, and wakes those for which its answer has changed.
 //!
 //! # Locks
 //!
@@ -15,20 +15,22 @@ use tokio::sync::{Notify, watch};
 use tokio::task;
 use tokio_util::sync::CancellationToken;
 
+use super::event::ConsumerEvent;
 use super::in_flight::{InFlight, Notes};
 use super::log::ResultLog;
 use super::progress::Progress;
 use super::retry_policy::RetryPolicy;
 use super::running::{Running, RunningCall};
-use super::scheduler::{Mode, Order, Rules, Scheduler};
+use super::scheduler::{Mode, Rules, Scheduler};
+use super::stall::{Situation, StallDetector};
 use super::status::{ShutdownReport, Stats, Status};
-use super::watchdog::{Situation, Watchdog};
+use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
-use crate::handler::{CircuitBreaker, Routes, Stoppable};
-use crate::message::RecentMessages;
-use crate::source::crashes::Suspicion;
-use crate::source::{Capabilities, Keeper, MessageSource, Prefetch, innermost};
+use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Routes, Stoppable};
+use crate::message::{Message, RecentMessages};
+use crate::source::crashes::{PoisonIds, Suspicion};
+use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
 use crate::warnings::WarningLimit;
 
 /// The target of logs about the start and the end of a consumer or a worker.
@@ -47,8 +49,10 @@ pub(super) struct Control {
     pub(super) retry_policy: RetryPolicy,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) breakers: Vec<CircuitBreaker>,
-    /// For a consumer of batches: true while the broker has only messages that wait for their keys.
-    pub(super) blocking_keys: Option<watch::Receiver<bool>>,
+    pub(super) poison_ids: PoisonIds,
+    pub(super) on_event: Vec<Observer<ConsumerEvent>>,
+    /// `None` for a source without an engine.
+    pub(super) source_state: Option<watch::Receiver<SourceState>>,
     /// The parent of all tokens in contexts. Cancelled when a shutdown takes too long.
     pub(super) shutdown: CancellationToken,
     /// Drops the handlers that still run after that.
@@ -62,6 +66,17 @@ pub(super) struct Control {
     pub(super) receivers: Notify,
     /// Notified when the [`View`] changes.
     changed: Notify,
+}
+
+/// The parts of a [`Control`] that the program provides.
+pub(super) struct Program {
+    pub(super) source: Arc<dyn MessageSource>,
+    pub(super) handler_name: Arc<str>,
+    pub(super) routes: Option<Arc<Routes>>,
+    pub(super) retry_policy: RetryPolicy,
+    pub(super) readiness: Option<watch::Receiver<bool>>,
+    pub(super) breakers: Vec<CircuitBreaker>,
+    pub(super) on_event: Vec<Observer<ConsumerEvent>>,
 }
 
 /// The limits for the lines that one fault can cause for each message.
@@ -91,7 +106,7 @@ pub(super) struct State {
     pub(super) worker_tasks: FxHashSet<task::Id>,
     pub(super) stats: Stats,
     pub(super) report: Option<ShutdownReport>,
-    pub(super) watchdog: Watchdog,
+    pub(super) stalls: StallDetector,
     /// The queue of another consumer or stream, while this one waits for its suspect.
     pub(super) suspect_queue: Option<Arc<str>>,
     /// The first error that has ended the consumer.
@@ -128,17 +143,6 @@ pub(super) struct View {
     pub(super) idle_since: Option<Instant>,
 }
 
-/// Returns the limits for the source of a consumer.
-pub(super) fn prefetch(rules: Rules) -> Prefetch {
-    Prefetch {
-        messages: rules.max_waiting.saturating_add(rules.concurrency * rules.batch_size),
-        bytes: rules.max_waiting_bytes,
-        ordered: rules.order != Order::None,
-        partitions: rules.partition_limits(),
-        of_single_consumer: rules.fixed_prefetch,
-    }
-}
-
 impl Stoppable for Control {
     fn begin_stop(&self) {
         self.set_mode(Mode::Stopping);
@@ -146,14 +150,8 @@ impl Stoppable for Control {
 }
 
 impl Control {
-    pub(super) fn new(
-        source: Arc<dyn MessageSource>,
-        (handler_name, routes): (Arc<str>, Option<Arc<Routes>>),
-        rules: Rules,
-        retry_policy: RetryPolicy,
-        readiness: Option<watch::Receiver<bool>>,
-        breakers: Vec<CircuitBreaker>,
-    ) -> Arc<Self> {
+    pub(super) fn new(program: Program, rules: Rules) -> Arc<Self> {
+        let Program { source, handler_name, routes, retry_policy, readiness, breakers, on_event } = program;
         let view = View {
             status: Status::Running,
             concurrency: rules.concurrency,
@@ -176,16 +174,16 @@ impl Control {
             worker_tasks: FxHashSet::default(),
             stats: Stats::default(),
             report: None,
-            watchdog: Watchdog::new(rules.call_timeout, clock.now()),
+            stalls: StallDetector::new(rules.call_timeout, clock.now()),
             suspect_queue: None,
             failure: None,
             has_stopped_when_idle: false,
             max_per_key: None,
             view,
         };
-        let engine = innermost(&*source).internals().filter(|_| rules.batch_size > 1);
         Arc::new(Self {
-            blocking_keys: engine.map(|engine| engine.keys.are_blocking.subscribe()),
+            source_state: engine_state(&*source).map(watch::Sender::subscribe),
+            poison_ids: PoisonIds::from_environment(),
             queue: source.queue_name().into(),
             capabilities: source.capabilities(),
             system: source.system(),
@@ -201,6 +199,7 @@ impl Control {
             retry_policy,
             readiness,
             breakers,
+            on_event,
             state: Mutex::new(state),
             idle: Notify::new(),
             receivers: Notify::new(),
@@ -217,6 +216,32 @@ impl Control {
         self.breakers.iter().filter_map(CircuitBreaker::opens_until).max()
     }
 
+    /// Returns the [verdict](verdict::decide) on a message, by what holds at this moment.
+    pub(super) fn decide(
+        &self,
+        in_flight: &InFlight,
+        outcome: Outcome,
+        chosen: Settlement,
+        retries: Option<&RetryPolicy>,
+        first_failed: Option<&Message>,
+    ) -> Verdict {
+        let policy = Policy {
+            retries,
+            broker: self.capabilities,
+            poison_ids: &self.poison_ids,
+            is_ready: self.is_ready(),
+            circuit: match self.circuit_opens_until() {
+                None => CircuitState::Closed,
+                Some(until) if until > self.clock.now() => CircuitState::Open,
+                Some(_) => CircuitState::HalfOpen,
+            },
+            now: self.clock.wall(),
+            jitter_of: first_failed.unwrap_or(&in_flight.message),
+            kind: in_flight.kind(self.routes.as_deref()).map(|kind| &**kind),
+        };
+        verdict::decide(outcome, chosen, &in_flight.message, &policy)
+    }
+
     /// Runs `change` with the current time. This is the only way to change the state, so no change misses its wake-up.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
         self.update_and_wake(change).0
@@ -227,8 +252,8 @@ impl Control {
         let mut state = self.state.lock();
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
-        if let Some(blocking_keys) = &self.blocking_keys {
-            state.scheduler.observe_keys(*blocking_keys.borrow());
+        if let Some(source) = self.source_state.as_ref().filter(|_| self.rules.batch_size > 1) {
+            state.scheduler.observe_keys(source.borrow().are_keys_blocking);
         }
         (change(&mut state, now), self.follow_change(state, now))
     }
@@ -237,7 +262,7 @@ impl Control {
     ///
     /// One worker is enough, because its next step is an update, too, and wakes another one.
     fn follow_change(&self, mut guard: MutexGuard<'_, State>, now: Instant) -> bool {
-        let State { scheduler, keeper, acks, idle, watchdog, report, view, .. } = &mut *guard;
+        let State { scheduler, keeper, acks, idle, stalls, report, view, .. } = &mut *guard;
         scheduler.advance(now);
         let may_start = scheduler.may_start(now);
         if !may_start {
@@ -250,12 +275,12 @@ impl Control {
         let needs_receiver = idle == 0 && receiving > 0 && has_work;
 
         let status = if report.is_some() { Status::Stopped } else { scheduler.status(now) };
-        watchdog.observe(status, scheduler.has_work(now), now);
+        stalls.observe(status, scheduler.has_work(now), scheduler.is_circuit_closed(), now);
         let is_idle = self.rules.idle_timeout.is_some() && scheduler.is_idle(now);
         let next = View {
             status,
             concurrency: scheduler.concurrency(),
-            deadline: earliest(scheduler.deadline(now), watchdog.next_check()),
+            deadline: earliest(scheduler.deadline(now), stalls.next_check()),
             is_releasing: scheduler.is_releasing(),
             may_release: scheduler.may_release(),
             prime_suspect: scheduler.prime_suspect(now),
@@ -332,22 +357,17 @@ impl Control {
 
     pub(super) fn progress(&self) -> Progress {
         let (calls, now) = (self.calls(), self.update(|_, now| now));
-        let engine = innermost(&*self.source).internals();
-        let blockage = engine.as_ref().and_then(|engine| engine.blockage.borrow().clone());
-        let are_keys_blocking = engine.is_some_and(|engine| *engine.keys.are_blocking.borrow());
-        let is_circuit_closed = self.circuit_opens_until().is_none();
+        let source = SourceState::of(&*self.source);
         self.read(|state| {
             let situation = Situation {
-                obstacle: state.scheduler.obstacle(now),
-                hindrance: state.scheduler.permits.as_ref().and_then(|permits| permits.hindrance(now)),
-                blockage,
+                waits_for: state.scheduler.obstacle(now),
+                hindrance: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.hindrance(now)),
+                source: &source,
                 calls: &calls,
                 failing_key: state.scheduler.failing_key(),
-                are_keys_blocking,
-                is_circuit_closed,
                 suspect_queue: state.suspect_queue.as_deref(),
             };
-            state.watchdog.progress(situation, now)
+            state.stalls.progress(&situation, now)
         })
     }
 

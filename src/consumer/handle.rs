@@ -116,13 +116,13 @@ impl ConsumerHandle {
     pub fn set_rate_limit(&self, calls: u32, period: Duration) -> Result<()> {
         let limit = RateLimit { calls, period };
         check_rate_limit("set rate_limit", limit)?;
-        self.0.0.update(|state, _| state.scheduler.set_rate_limit(Some(limit)));
+        self.0.0.update(|state, _| state.scheduler.rates.set_own(Some(limit)));
         Ok(())
     }
 
     /// Removes the rate limit at once.
     pub fn remove_rate_limit(&self) {
-        self.0.0.update(|state, _| state.scheduler.set_rate_limit(None));
+        self.0.0.update(|state, _| state.scheduler.rates.set_own(None));
     }
 
     /// Returns the state of the consumer.

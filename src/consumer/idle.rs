@@ -8,7 +8,7 @@ use super::scheduler::Mode;
 use crate::broker::QueueStats;
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::source::{Capabilities, Health, innermost, key_facts};
+use crate::source::{Capabilities, Health, SourceState, key_facts};
 
 /// The time between two checks of the source's health, and the shortest one between two requests to the broker.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -170,8 +170,7 @@ impl Situation {
 
 /// Returns true if retries wait in an idle consumer: to keep an order, or because the broker has refused them.
 fn holds_retries(control: &Control) -> bool {
-    control.read(|state| state.scheduler.in_flight() > 0)
-        || innermost(&*control.source).internals().is_some_and(|engine| engine.state.holds_retries())
+    control.read(|state| state.scheduler.in_flight() > 0) || SourceState::of(&*control.source).holds_retries
 }
 
 /// Like [`read_stats`], but a missing permission makes the counts unknown.
@@ -214,14 +213,12 @@ async fn until_healthy_for(control: &Control, duration: Duration) {
 
 /// Returns true if the source could get messages.
 fn is_only_waiting(control: &Control) -> bool {
-    let engine = innermost(&*control.source).internals();
-    control.source.health() == Health::Ready && engine.is_none_or(|engine| engine.blockage.borrow().is_none())
+    control.source.health() == Health::Ready && SourceState::of(&*control.source).blockage.is_none()
 }
 
 /// Returns `None` if there is no broker that can count the messages, as for a program's own source.
 async fn read_stats(control: &Control) -> Result<Option<QueueStats>> {
-    let read = innermost(&*control.source).internals().and_then(|engine| engine.read_stats.get());
-    let Some(read) = read else { return Ok(None) };
+    let Some(read) = SourceState::of(&*control.source).read_stats else { return Ok(None) };
     match within(&*control.clock, COUNT_TIMEOUT, read()).await {
         Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Ok(None),
         Some(counted) => counted.map(Some),

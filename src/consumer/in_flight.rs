@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 use tracing::Span;
 
-use super::call_failure::CallFailure;
+use super::verdict::Verdict;
 use crate::handler::{HandlerError, Outcome, Record, Routes};
 use crate::message::Message;
 use crate::source::crashes::{Losses, Suspicion};
@@ -46,7 +46,9 @@ pub(super) struct InFlight {
     /// True once the handler has had the message, or it has waited for the handler of its earlier delivery. From then
     /// on, the message may be the reason for a loss.
     pub(super) has_started: bool,
-    pub(super) decision: Decision,
+    pub(super) call: Call,
+    /// Set once for each call, or for a return to the queue without one.
+    pub(super) verdict: Verdict,
 }
 
 /// The facts about a message that decide when it starts.
@@ -91,20 +93,20 @@ pub(super) struct Notes {
     /// attempt. Only this tells its retries from crashes.
     pub(super) has_failed_alone: bool,
     pub(super) retry: Option<RetryInPlace>,
+    /// The number of times that a loop has returned the message without a delay.
+    pub(super) immediate_returns: u32,
 }
 
-/// The outcome of a message, and the settlement that follows from it. Each step of a call refines it.
-pub(super) struct Decision {
-    pub(super) outcome: Outcome,
-    pub(super) settlement: Settlement,
-    /// `Some` if the call has failed, and the program has not ended the message for that.
-    pub(super) failure: Option<Box<CallFailure>>,
+/// The current call for a message, or its time with the loop of a stream.
+pub(super) struct Call {
+    /// False if the program does not get the message.
+    pub(super) is_made: bool,
     /// True if the message waits until the call for its earlier delivery ends.
     pub(super) must_wait: bool,
     /// True if one line of the log covers its whole batch.
     pub(super) has_summary: bool,
     pub(super) span: Span,
-    /// `None` if the handler does not get the message.
+    /// The record of the handler, if it gets the message.
     pub(super) record: Option<Arc<Record>>,
     pub(super) began: Instant,
     pub(super) ended: Instant,
@@ -139,16 +141,18 @@ impl InFlight {
             loss: None,
             notes: Notes::default(),
             has_started: false,
-            decision: Decision::new(now),
+            call: Call::new(now),
+            verdict: Verdict::interrupted(Outcome::NotCalled),
         })
     }
 
-    pub(super) fn is_called(&self) -> bool {
-        self.decision.record.is_some()
+    /// Prepares a message that stays in the process for its next call.
+    pub(super) fn reset(&mut self, now: Instant) {
+        (self.call, self.verdict) = (Call::new(now), Verdict::interrupted(Outcome::NotCalled));
     }
 
     pub(super) fn met_open_circuit(&self) -> bool {
-        matches!(self.decision.outcome, Outcome::Failed(HandlerError::CircuitOpen { .. }))
+        matches!(self.verdict.outcome, Outcome::Failed(HandlerError::CircuitOpen { .. }))
     }
 
     pub(super) fn kind<'a>(&'a self, routes: Option<&'a Routes>) -> Option<&'a Arc<str>> {
@@ -156,12 +160,12 @@ impl InFlight {
     }
 
     pub(super) fn is_acked(&self) -> bool {
-        matches!(self.decision.settlement, Settlement::Ack)
+        matches!(self.verdict.settlement, Settlement::Ack)
     }
 
     /// Returns true if the message returns at once, and nothing limits how often that happens.
     pub(super) fn circles(&self) -> bool {
-        match &self.decision.settlement {
+        match &self.verdict.settlement {
             Settlement::Ack => false,
             Settlement::Nack(Nack::Retry { .. }) if self.message.attempt() <= FREE_RETRIES => false,
             Settlement::Nack(nack) => nack.is_immediate(),
@@ -169,22 +173,10 @@ impl InFlight {
     }
 }
 
-impl Decision {
-    /// Returns the failure and the delay of a message that will return.
-    pub(super) fn retried_failure(&self) -> Option<(&CallFailure, Duration)> {
-        let failure = self.failure.as_deref()?;
-        match &self.settlement {
-            Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. }) => None,
-            Settlement::Nack(nack) => Some((failure, nack.delay())),
-        }
-    }
-
-    /// Returns the decision that holds if the consumer stops before anything else happens to the message.
-    pub(super) fn new(now: Instant) -> Self {
+impl Call {
+    fn new(now: Instant) -> Self {
         Self {
-            outcome: Outcome::NotCalled,
-            settlement: Nack::requeue_now("shutting_down").into(),
-            failure: None,
+            is_made: false,
             must_wait: false,
             has_summary: false,
             span: Span::none(),

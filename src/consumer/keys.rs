@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::control::{Control, State, prefetch};
+use super::control::{Control, State};
 use super::in_flight::Place;
 #[cfg(feature = "crash-test")]
 use super::probe::Probe;
@@ -150,7 +150,7 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
         return;
     }
     state.scheduler.set_order(if facts.keeps_order() { Order::None } else { control.rules.order });
-    control.source.set_prefetch(prefetch(state.scheduler.rules()));
+    control.source.set_prefetch(state.scheduler.rules().prefetch());
     if let Some(max_per_key @ 2..) = facts.max_per_key {
         tracing::warn!(
             queue = &*control.queue,

@@ -8,11 +8,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::failing::FailingMessages;
-use super::call_failure::CallFailure;
+use super::verdict::CallFailure;
 use crate::clock::Clock;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{MessageSource, Nack, Settlement, dead_letter_destination, log_dead_letter};
+use crate::source::{MessageSource, Nack, Settlement, SourceState, log_dead_letter};
 use crate::warnings::{WarningLimit, limited_event, limited_warn};
 
 /// The target of these lines.
@@ -31,7 +31,7 @@ macro_rules! log_retry {
 }
 
 /// The log of one consumer or stream.
-pub(crate) struct ResultLog {
+pub(super) struct ResultLog {
     queue: Arc<str>,
     clock: Arc<dyn Clock>,
     failing: Mutex<FailingMessages>,
@@ -41,7 +41,7 @@ pub(crate) struct ResultLog {
 }
 
 impl ResultLog {
-    pub(crate) fn new(source: &dyn MessageSource) -> Self {
+    pub(super) fn new(source: &dyn MessageSource) -> Self {
         Self {
             queue: source.queue_name().into(),
             clock: source.clock(),
@@ -53,7 +53,7 @@ impl ResultLog {
     }
 
     /// Logs a settlement that has ended. A retry needs no line of its own if its batch `has_summary`.
-    pub(crate) fn settled(
+    pub(super) fn settled(
         &self,
         source: &dyn MessageSource,
         message: &Message,
@@ -85,7 +85,7 @@ impl ResultLog {
                 "a message will be retried"
             ),
             (Ok(()), Settlement::Nack(Nack::DeadLetter { cause })) => {
-                let destination = dead_letter_destination(source, message);
+                let destination = (SourceState::of(source).dead_letter_destination)(message);
                 log_dead_letter!(target: LOG, queue, &destination, id, attempt, cause);
             }
             (Ok(()), Settlement::Nack(nack)) => {
@@ -117,7 +117,7 @@ impl ResultLog {
     }
 
     /// Records a failure after which the message returns in `delay`. Warns if it keeps failing.
-    pub(crate) fn failed(&self, message: &Message, failure: &CallFailure, delay: Duration) {
+    pub(super) fn failed(&self, message: &Message, failure: &CallFailure, delay: Duration) {
         let now = self.clock.now();
         if !self.failing().note_failure(message, failure.began(now), delay, now) {
             return;
@@ -134,7 +134,7 @@ impl ResultLog {
 
     /// Forgets the failures of a message that has left the queue.
     #[inline]
-    pub(crate) fn forget(&self, message: &Message) {
+    fn forget(&self, message: &Message) {
         if message.attempt() > 1 {
             self.failing().forget(message);
         }
@@ -143,14 +143,4 @@ impl ResultLog {
     fn failing(&self) -> MutexGuard<'_, FailingMessages> {
         self.failing.lock()
     }
-}
-
-/// Warns that a consumer with keys has a source with the default `set_prefetch`, as older wrappers have.
-pub(super) fn warn_about_ignored_prefetch(queue: &str) {
-    tracing::warn!(
-        target: LOG, queue,
-        "one busy key can block the others, and messages can be reordered, because your custom source does not \
-         implement `set_prefetch`; implement that method or, if the source wraps another one, `inner_source` \
-         (see `docs/writing_a_source.md`)"
-    );
 }

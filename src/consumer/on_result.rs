@@ -1,8 +1,32 @@
-//! The default mapping from the result of a handler to a settlement.
+//! Lets the program, or else the default mapping, choose a settlement for the result of a handler.
+
+use std::any::Any;
 
 use crate::error::Chain;
 use crate::handler::{Direction, HandlerError};
+use crate::message::Message;
 use crate::source::{Cause, Nack, Settlement};
+
+/// The value of a successful call. For `()`, the box allocates nothing.
+pub(super) type Output = Box<dyn Any + Send>;
+
+pub(super) type OnResult = Box<dyn Fn(Result<Output, HandlerError>, &Message) -> Settlement + Send + Sync>;
+
+/// Turns the user's function for the results of a handler with the output `O` into one for any handler.
+pub(super) fn erase<O: 'static>(
+    choose: impl Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
+) -> OnResult {
+    Box::new(move |result, message| {
+        let result = match result {
+            Ok(output) => match output.downcast() {
+                Ok(output) => Ok(*output),
+                Err(_) => unreachable!("the builder takes the handler and this function for the same output"),
+            },
+            Err(error) => Err(error),
+        };
+        choose(&result, message)
+    })
+}
 
 /// Maps the result of a handler to a settlement. Replace it with [`on_result`](super::QueueConsumer::on_result).
 ///
@@ -36,14 +60,8 @@ pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
     result.as_ref().map_or_else(|error| default_nack(error).into(), |_| Settlement::Ack)
 }
 
-/// Returns the postponement that replaces a retry if the codec knows that its service is down, as a schema registry can be.
-pub(crate) fn wait_for_codec(error: &HandlerError, retry: &Nack) -> Option<Nack> {
-    let delay = error.outage_delay()?;
-    Some(Nack::requeue_after(delay, Cause::new("codec_unavailable").with_detail(retry.cause().to_string())))
-}
-
 /// Returns the row of the table of [`default_on_result`].
-pub(crate) fn default_nack(error: &HandlerError) -> Nack {
+pub(super) fn default_nack(error: &HandlerError) -> Nack {
     let cause = |code: String| match error.failure() {
         Some(failure) => Cause::new(code).with_detail(Chain(failure.error()).to_string()),
         None => Cause::new(code),

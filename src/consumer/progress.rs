@@ -97,8 +97,7 @@ impl StallReason {
             Self::KeysBusy => "messages are waiting for an earlier message with the same key",
             Self::RateLimit => "the rate limit does not allow another handler call yet",
             Self::Requeued => {
-                "messages are being requeued in a loop; fix the cause, or make `on_result` retry them with a \
-                 delay"
+                "messages are being requeued in a loop; fix the cause, or retry them with a delay"
             }
             Self::Source => {
                 "requests to the broker (receive, ack or nack) are failing or hanging; check \

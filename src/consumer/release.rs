@@ -7,17 +7,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::control::State;
+use super::control::{Control, State};
 use super::in_flight::InFlight;
-use super::reporter::Reporter;
+use super::report::report;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::{Chain, Escaped, catch_async};
 use crate::source::{Nack, Receipt};
 use crate::warnings::limited_warn;
 
 /// Carries out one release after another. Never returns.
-pub(super) async fn run(reporter: Arc<Reporter>) {
-    let control = &*reporter.control;
+pub(super) async fn run(control: Arc<Control>) {
     loop {
         control.until(|view| view.may_release).await;
         let Some((messages, receipts)) = control.update(begin) else { continue };
@@ -34,7 +33,7 @@ pub(super) async fn run(reporter: Arc<Reporter>) {
                 "could not requeue prefetched messages, so they may be redelivered late"
             );
         }
-        reporter.report(&messages, &vec![result; messages.len()], |_, _| ());
+        report(&control, &messages, &vec![result; messages.len()], |_, _| ());
         control.update(|state, _| state.scheduler.end_release());
     }
 }
@@ -43,11 +42,12 @@ pub(super) async fn run(reporter: Arc<Reporter>) {
 fn begin(state: &mut State, now: Instant) -> Option<(Vec<Box<InFlight>>, Vec<Receipt>)> {
     let cause = cause(state.scheduler.status(now));
     let mut messages = state.scheduler.begin_release()?;
-    state.watchdog.note_movement(now);
+    state.stalls.note_movement(now);
     for in_flight in &mut messages {
-        in_flight.decision.settlement = Nack::requeue_now(cause).into();
-        if !in_flight.is_called() {
-            in_flight.decision.ended = now;
+        // A retry in place that began during a shutdown still has the outcome of its call.
+        in_flight.verdict.settlement = Nack::requeue_now(cause).into();
+        if !in_flight.call.is_made {
+            in_flight.call.ended = now;
         }
     }
     let receipts = messages.iter().filter_map(|in_flight| state.keeper.remove(in_flight.id)).collect();

@@ -43,7 +43,8 @@ fn is_stopping(view: View) -> bool {
 /// Returns the slots of calls that have not started, such as those of a daily quota that wait for a faster limit.
 async fn hand_back(control: &Control, limits: &[SharedLimit]) {
     for (index, limit) in limits.iter().enumerate() {
-        let request = control.update(|state, now| state.scheduler.permits.as_mut()?.hand_back(index, now));
+        let request =
+            control.update(|state, now| state.scheduler.rates.shared.as_mut()?.hand_back(index, now));
         let Some(request) = request else { continue };
         if let Err(error) = limit.reserve(request, &*control.clock).await {
             tracing::info!(
@@ -59,11 +60,13 @@ async fn reserve(control: &Control, limits: &[SharedLimit]) -> Result<()> {
     for (index, limit) in limits.iter().enumerate() {
         let request = control.update(|state, now| {
             let calls = state.scheduler.calls_to_permit(now);
-            state.scheduler.permits.as_mut()?.request(index, calls, now)
+            state.scheduler.rates.shared.as_mut()?.request(index, calls, now)
         });
         let Some(request) = request else { continue };
         let reply = limit.reserve(request, &*control.clock).await?;
-        control.update(|state, _| state.scheduler.permits.as_mut().map(|permits| permits.add(index, &reply)));
+        control.update(|state, _| {
+            state.scheduler.rates.shared.as_mut().map(|permits| permits.add(index, &reply))
+        });
     }
     Ok(())
 }
@@ -79,6 +82,6 @@ async fn pause_after(control: &Control, error: &Error, failures: u32) {
         );
     }
     let pause = PAUSES.delay(failures, 0);
-    control.update(|state, now| state.watchdog.note_setback(StallReason::SharedLimit, cause, pause, now));
+    control.update(|state, now| state.stalls.note_setback(StallReason::SharedLimit, cause, pause, now));
     within(&*control.clock, pause, control.until(is_stopping)).await;
 }

@@ -111,18 +111,9 @@ impl RetryPolicy {
     }
 
     /// Turns a retry into a dead letter after the last attempt. Otherwise, sets its delay if it has none.
-    pub(crate) fn apply(&self, nack: Nack, message: &Message, broker: Capabilities) -> Nack {
-        self.apply_with_jitter_of(message, nack, message, broker)
-    }
-
-    /// Like [`apply`](Self::apply). The messages of a batch get the jitter of the `first`, so that they return together.
-    pub(super) fn apply_with_jitter_of(
-        &self,
-        first: &Message,
-        nack: Nack,
-        message: &Message,
-        broker: Capabilities,
-    ) -> Nack {
+    ///
+    /// The delay has the jitter of `first`.
+    pub(super) fn apply(&self, nack: Nack, message: &Message, first: &Message, broker: Capabilities) -> Nack {
         let Nack::Retry { delay, cause } = nack else { return nack };
         if self.is_last_attempt(message) {
             let exhausted = Cause::new(format!("retry_exhausted:{}", message.attempt()));
@@ -188,6 +179,7 @@ fn the_rule_of_a_message_precedes_the_policy() {
         let delay = |attempt| match RetryPolicy::delays([1, 2, 4].map(Duration::from_secs)).apply(
             Nack::retry("test"),
             &message.clone().with_attempt(attempt),
+            &message,
             Capabilities::new(),
         ) {
             Nack::Retry { delay, .. } => delay.map(|delay| delay.as_secs()),

@@ -62,15 +62,15 @@ impl RunningCall {
 
 impl Running {
     pub(super) fn begin(&mut self, in_flight: &mut InFlight, call: Arc<Record>) {
-        let InFlight { ref message, hash, id, ref decision, .. } = *in_flight;
-        let is_first = decision.record.as_ref().is_some_and(|own| Arc::ptr_eq(own, &call));
+        let InFlight { ref message, hash, id, call: ref own, .. } = *in_flight;
+        let is_first = own.record.as_ref().is_some_and(|own| Arc::ptr_eq(own, &call));
         let entry = Entry {
             message: message.clone(),
             hash,
             id,
             route: in_flight.place.route,
             call,
-            since: decision.began,
+            since: own.began,
             is_first,
             successor: None,
         };

@@ -1,5 +1,7 @@
 //! Decides which message may start now. Does no I/O, and takes the time as an argument.
 //!
+//! **A call starts if the gate is open, and a worker, its key and the rate allow it**: see [`Scheduler::may_start`].
+//!
 //! ```text
 //!            arrive            next            finish             leave
 //! receiving -------> waiting -------> running -------> settling ------->
@@ -11,11 +13,13 @@ mod backlog;
 mod gate;
 mod isolation;
 mod rate;
+mod rates;
+mod releases;
 mod rules;
 #[cfg(test)]
 mod tests;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub(super) use gate::Mode;
 pub(super) use isolation::Standing;
@@ -25,26 +29,21 @@ pub(super) use rules::{Order, Rules};
 use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
-use self::rate::Rate;
-use super::failing_key::FailingKey;
+use self::rates::Rates;
+use self::releases::{Releases, Scope};
 use super::in_flight::InFlight;
 use super::progress::StallReason;
-use super::status::{PauseReason, Status, ThrottleReason};
-use crate::broker::Permits;
+use super::stall::FailingKey;
+use super::status::{Status, ThrottleReason};
 use crate::clock::{after, earliest};
 use crate::source::Nack;
 use crate::source::crashes::Suspicion;
-
-/// The time between two checks whether waiting messages must return to the queue.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The time by which messages are received before the rate limit lets them start. It hides the distance to the broker.
-const LOOKAHEAD: Duration = Duration::from_millis(100);
 
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
 const MAX_SETTLING: usize = 4_096;
 
 /// The next step of a free worker.
+#[derive(Clone, Copy)]
 pub(super) enum Step {
     /// Call the handler, and then [`Scheduler::finish`].
     Start,
@@ -52,27 +51,6 @@ pub(super) enum Step {
     Receive(usize),
     Wait,
     Stop,
-}
-
-/// The waiting messages that return to the queue.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
-    Unpinned,
-    All,
-}
-
-/// The return of waiting and prefetched messages. Nothing starts meanwhile, or it could overtake them.
-#[derive(Clone, Copy, PartialEq)]
-enum Release {
-    Idle,
-    Wanted(Scope),
-    Running { messages: usize, next: Option<Scope> },
-}
-
-#[derive(Clone, Copy)]
-struct Review {
-    at: Instant,
-    was_blocked: bool,
 }
 
 /// The messages of a consumer.
@@ -84,15 +62,12 @@ struct Review {
 pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
-    rate: Option<Rate>,
-    /// The slots of the shared limits.
-    pub(super) permits: Option<Permits>,
+    pub(super) rates: Rates,
     /// True while the broker has only messages that wait for their keys.
     are_keys_blocking: bool,
     backlog: Backlog,
-    release: Release,
+    releases: Releases,
     isolator: Isolator,
-    review: Option<Review>,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -105,20 +80,11 @@ pub(super) struct Scheduler {
     settling: usize,
 }
 
-fn has_key(in_flight: &InFlight) -> bool {
-    in_flight.message.key().is_some()
-}
-
 /// Answers questions.
 impl Scheduler {
-    /// Returns the messages that may start now. All decisions to start or to receive follow from this.
-    fn admission(&self, now: Instant) -> Admission {
-        let is_free = self.release == Release::Idle && self.running < self.rules.concurrency;
-        if is_free && self.isolator.allows_start() { self.gate.admission(now) } else { Admission::None }
-    }
-
+    /// Returns true if a call may start now. The backlog counts a message as ready only if its key is free.
     pub(super) fn may_start(&self, now: Instant) -> bool {
-        self.startable(now) > 0
+        self.has_call(now) && self.free() > 0 && self.is_open(now) && self.rates.allow_start(now)
     }
 
     /// Returns true if a call may start, and another worker then stays free.
@@ -126,19 +92,28 @@ impl Scheduler {
         self.free() > 1 && self.may_start(now)
     }
 
-    /// Returns the number of messages in the call that may start now.
-    fn startable(&self, now: Instant) -> usize {
-        if self.has_permit(now) { self.next_call(now) } else { 0 }
+    /// Returns true if the ready messages are enough for a call.
+    fn has_call(&self, now: Instant) -> bool {
+        self.next_call(now) > 0
     }
 
-    fn has_permit(&self, now: Instant) -> bool {
-        self.permits.as_ref().is_none_or(|permits| permits.allows_start(now))
+    fn is_open(&self, now: Instant) -> bool {
+        self.admission(now) != Admission::None
+    }
+
+    /// Returns what the gate admits. A release closes it, and so does an isolation for all messages but its suspect.
+    fn admission(&self, now: Instant) -> Admission {
+        match self.gate.admission(now) {
+            _ if self.is_releasing() || !self.isolator.allows_start() => Admission::None,
+            Admission::All if self.isolator.is_isolating() => Admission::One,
+            admission => admission,
+        }
     }
 
     /// Returns true if the store of a shared limit should be asked for slots.
     #[inline]
     pub(super) fn lacks_permits(&self, now: Instant) -> bool {
-        self.permits.as_ref().is_some_and(|permits| permits.needs_request(self.calls_to_permit(now), now))
+        self.rates.shared.as_ref().is_some_and(|shared| shared.needs_request(self.calls_to_permit(now), now))
     }
 
     /// Returns the number of calls that need a slot. Only those that wait for nothing else count, because an unused slot is
@@ -146,55 +121,11 @@ impl Scheduler {
     pub(super) fn calls_to_permit(&self, now: Instant) -> usize {
         match self.admission(now) {
             Admission::None => 0,
-            _ if self.next_start(now).is_some() || self.next_call(now) == 0 => 0,
-            Admission::All if self.rate.is_none() && !self.isolator.is_isolating() => {
-                (self.backlog.ready() / self.rules.batch_size).clamp(1, self.free())
+            _ if self.rates.next_own_start(now).is_some() || !self.has_call(now) => 0,
+            Admission::All if !self.rates.has_own() => {
+                (self.backlog.ready() / self.rules.batch_size).max(1).min(self.free())
             }
-            Admission::All | Admission::One => 1,
-        }
-    }
-
-    pub(super) fn has_rate_limit(&self) -> bool {
-        self.rate.is_some() || self.permits.is_some()
-    }
-
-    /// Returns the number of messages in the call that may start as soon as the shared limit allows.
-    ///
-    /// Nothing starts without a free worker, an open gate and the consent of the rate limit. A trial has one message, and
-    /// messages that have failed before go in small batches. Otherwise, a full batch starts at once. An incomplete one
-    /// starts when its wait is over, or earlier if it cannot grow because the backlog is full, or because the broker holds
-    /// back the other messages for their keys.
-    ///
-    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
-    /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
-    /// then while settlements run: each frees a key, whose next message can join the batch.
-    fn next_call(&self, now: Instant) -> usize {
-        if self.backlog.ready() == 0 || self.next_start(now).is_some() {
-            return 0;
-        }
-        match self.admission(now) {
-            Admission::None => 0,
-            Admission::All if self.rules.batch_size > 1 && !self.isolator.is_isolating() => {
-                self.next_batch(now)
-            }
-            Admission::All | Admission::One => 1,
-        }
-    }
-
-    /// Returns the size of the next batch, or 0 if it should wait for more messages.
-    #[inline(never)] // a consumer without batches would pay for its stack frame
-    fn next_batch(&self, now: Instant) -> usize {
-        let ready = self.backlog.ready();
-        let size = self.rules.batch_size;
-        let is_settled = || self.rules.order == Order::None || self.settling == 0;
-        match self.backlog.small_batch() {
-            Some(small) => small,
-            _ if ready >= size => size,
-            _ if self.are_keys_blocking && self.settling == 0 && self.backlog.peek().is_some_and(has_key) => {
-                ready
-            }
-            _ if is_settled() && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
-            _ => 0,
+            Admission::All | Admission::One => self.free().min(1),
         }
     }
 
@@ -206,20 +137,10 @@ impl Scheduler {
         })
     }
 
-    /// Returns the time at which the rate limit allows the next call, if that is after `now`.
-    fn next_start(&self, now: Instant) -> Option<Instant> {
-        self.rate.as_ref()?.next_start(now)
-    }
-
-    /// Returns the time at which an incomplete batch starts, if that is after `now`.
-    fn batch_due(&self, now: Instant) -> Option<Instant> {
-        let oldest = self.backlog.peek().filter(|_| self.rules.batch_size > 1)?;
-        Some(after(oldest.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
-    }
-
     /// Returns the number of messages that workers may wait for.
     pub(super) fn max_receiving(&self, now: Instant) -> usize {
         let (calls, size) = match self.admission(now) {
+            _ if self.free() == 0 => return 0,
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolator.is_isolating() => return 0,
@@ -229,13 +150,10 @@ impl Scheduler {
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
         };
-        // Keys can take turns only if the consumer reads past a busy one.
-        let rate = self.rate.as_ref().filter(|_| self.rules.order == Order::None);
-        // A batch needs time to fill.
-        let early = usize::from(size > 1);
-        let calls = rate.map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(early).min(calls));
-        let permits = self.permits.as_ref().filter(|_| self.rules.order == Order::None);
-        let calls = permits.map_or(calls, |permits| permits.capacity().min(calls));
+        // Keys can take turns only if the consumer reads past a busy one. A batch needs time to fill.
+        let is_paced = self.rules.order == Order::None && self.rates.exist();
+        let calls =
+            if is_paced { self.rates.upcoming_calls(usize::from(size > 1), now).min(calls) } else { calls };
         // If these messages can start, a worker is about to take them.
         let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };
         (calls * size).saturating_sub(gathered).min(self.room())
@@ -252,8 +170,18 @@ impl Scheduler {
         }
     }
 
+    /// Returns the number of free workers. A loop can always take another message.
     fn free(&self) -> usize {
-        self.rules.concurrency.saturating_sub(self.running)
+        if self.rules.reader.is_loop { 1 } else { self.rules.concurrency.saturating_sub(self.running) }
+    }
+
+    /// Returns the number of calls, or of the deliveries that a loop holds.
+    pub(super) fn running(&self) -> usize {
+        self.running
+    }
+
+    pub(super) fn is_circuit_closed(&self) -> bool {
+        self.gate.is_circuit_closed()
     }
 
     /// Returns the number of messages that fit into the backlog: the limit of the prefetch, and a batch for each free
@@ -284,18 +212,13 @@ impl Scheduler {
         self.rules.concurrency
     }
 
-    fn is_overdue(&self, wait: Duration) -> bool {
-        self.rules.longest_wait.is_some_and(|limit| wait >= limit)
-    }
-
     pub(super) fn receiving(&self) -> usize {
         self.receiving
     }
 
     /// Returns the number of messages that are received and not settled.
     pub(super) fn in_flight(&self) -> usize {
-        let released = if let Release::Running { messages, .. } = self.release { messages } else { 0 };
-        self.backlog.len() + self.started + released
+        self.backlog.len() + self.started + self.releases.running.unwrap_or(0)
     }
 
     /// Returns true if the consumer only waits: for a new message, or for retries in place, which its other messages are behind.
@@ -315,7 +238,7 @@ impl Scheduler {
 
     /// Returns false if the consumer only waits for the next message.
     pub(super) fn has_work(&self, now: Instant) -> bool {
-        self.in_flight() > 0 || self.is_releasing() || self.next_start(now).is_some()
+        self.in_flight() > 0 || self.is_releasing() || self.rates.next_own_start(now).is_some()
     }
 
     /// Returns the reason why no further message starts, although one may be waiting here or in the queue.
@@ -325,12 +248,13 @@ impl Scheduler {
             (self.settling > 0).then_some(StallReason::Source),
             self.isolator.is_isolating().then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
-            self.next_start(now).map(|_| StallReason::RateLimit),
-            (!self.has_permit(now) && self.next_call(now) > 0).then_some(StallReason::RateLimit),
+            self.rates.next_own_start(now).map(|_| StallReason::RateLimit),
+            (self.has_call(now) && self.is_open(now) && !self.rates.allow_start(now))
+                .then_some(StallReason::RateLimit),
             (self.backlog.ready() == 0
                 && (self.is_full() || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
             .then_some(StallReason::KeysBusy),
-            matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
+            self.releases.running.map(|_| StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()
     }
@@ -362,7 +286,7 @@ impl Scheduler {
     /// Returns the suspicion for which the other consumers must wait. They do not wait for a pause or a rate limit.
     pub(super) fn prime_suspect(&self, now: Instant) -> Option<Suspicion> {
         let suspicion = self.isolator.prime_suspect()?;
-        let is_due = self.gate.admission(now) != Admission::None && self.next_start(now).is_none();
+        let is_due = self.gate.admission(now) != Admission::None && self.rates.next_own_start(now).is_none();
         (is_due || self.isolator.runs_alone()).then_some(suspicion)
     }
 
@@ -372,14 +296,6 @@ impl Scheduler {
             && self.in_flight() == 0
             && !self.is_pausing
             && !self.is_releasing()
-    }
-
-    pub(super) fn is_releasing(&self) -> bool {
-        self.release != Release::Idle
-    }
-
-    pub(super) fn may_release(&self) -> bool {
-        matches!(self.release, Release::Wanted(_)) && self.receiving == 0
     }
 
     pub(super) fn status(&self, now: Instant) -> Status {
@@ -393,26 +309,58 @@ impl Scheduler {
 
     /// Returns the next time at which an answer can change by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let mut next = self.review.map(|review| review.at);
+        let mut next = self.releases.deadline();
         next = earliest(next, self.gate.deadline(now));
         next = earliest(next, self.backlog.next_due());
         next = earliest(next, self.isolator.deadline());
         if self.rules.batch_size > 1 {
             next = earliest(next, self.batch_due(now));
         }
-        if self.has_rate_limit() {
-            next = earliest(next, self.rate_deadline(now));
+        if self.rates.exist() {
+            next = earliest(next, self.rates.deadline(self.backlog.ready() > 0, now));
         }
         next
     }
+}
 
-    /// Returns the next time at which a rate limit lets a worker receive or start.
-    fn rate_deadline(&self, now: Instant) -> Option<Instant> {
-        let start = self.next_start(now);
-        let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
-        let start = start.filter(|_| self.backlog.ready() > 0);
-        let permit = self.permits.as_ref().and_then(|permits| permits.deadline(now));
-        earliest(earliest(start, receive), permit)
+/// Forms batches.
+impl Scheduler {
+    /// Returns the number of messages for the next call, or 0 if it has to wait for messages.
+    ///
+    /// A trial and a suspect run alone, and messages that have failed before go in small batches. Otherwise, a full batch
+    /// starts at once. An incomplete one starts when its wait is over, or earlier if it cannot grow because the backlog is
+    /// full, or because the broker holds back the other messages for their keys.
+    ///
+    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
+    /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
+    /// then while settlements run: each frees a key, whose next message can join the batch.
+    fn next_call(&self, now: Instant) -> usize {
+        match self.backlog.ready() {
+            0 => 0,
+            _ if self.rules.batch_size == 1 || self.admission(now) != Admission::All => 1,
+            _ => self.next_batch(now),
+        }
+    }
+
+    #[inline(never)] // a consumer without batches would pay for its stack frame
+    fn next_batch(&self, now: Instant) -> usize {
+        let ready = self.backlog.ready();
+        let size = self.rules.batch_size;
+        let has_key = || self.backlog.peek().is_some_and(|next| next.message.key().is_some());
+        let is_settled = self.rules.order == Order::None || self.settling == 0;
+        match self.backlog.small_batch() {
+            Some(small) => small,
+            _ if ready >= size => size,
+            _ if self.are_keys_blocking && self.settling == 0 && has_key() => ready,
+            _ if is_settled && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
+            _ => 0,
+        }
+    }
+
+    /// Returns the time at which an incomplete batch starts, if that is after `now`.
+    fn batch_due(&self, now: Instant) -> Option<Instant> {
+        let oldest = self.backlog.peek()?;
+        Some(after(oldest.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
     }
 }
 
@@ -422,13 +370,11 @@ impl Scheduler {
         Self {
             rules,
             gate: Gate::new(),
-            rate: None,
-            permits: None,
+            rates: Rates::default(),
             are_keys_blocking: false,
             backlog: Backlog::new(rules.per_key),
-            release: Release::Idle,
+            releases: Releases::default(),
             isolator: Isolator::default(),
-            review: None,
             is_pausing: false,
             receiving: 0,
             running: 0,
@@ -456,13 +402,6 @@ impl Scheduler {
         self.rules.order = order;
     }
 
-    pub(super) fn set_rate_limit(&mut self, limit: Option<RateLimit>) {
-        match (&mut self.rate, limit) {
-            (Some(rate), Some(limit)) => rate.set_limit(limit),
-            _ => self.rate = limit.map(Rate::new),
-        }
-    }
-
     /// Records the readiness, and the time of the next call that circuit breakers allow if one is not closed.
     pub(super) fn observe(&mut self, is_ready: bool, circuit: Option<Instant>) {
         self.gate.observe(is_ready, circuit);
@@ -475,14 +414,13 @@ impl Scheduler {
     /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.isolate(now);
-        for _ in 0..self.startable(now) {
-            batch.extend(self.backlog.pop());
+        if self.may_start(now) {
+            (0..self.next_call(now)).for_each(|_| batch.extend(self.backlog.pop()));
         }
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
             first.suspicion = self.isolator.start(number, now);
-            self.rate.iter_mut().for_each(|rate| rate.start(now));
-            self.permits.iter_mut().for_each(|permits| permits.start(now));
+            self.rates.start(now);
             self.running += 1;
             self.started += batch.len();
             self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
@@ -505,7 +443,7 @@ impl Scheduler {
     }
 
     pub(super) fn arrive(&mut self, in_flight: Box<InFlight>) {
-        if self.is_overdue(in_flight.place.age) {
+        if self.rules.is_overdue(in_flight.place.age) {
             self.release_unpinned();
         }
         if let Some(suspicion) = in_flight.place.suspicion
@@ -522,18 +460,6 @@ impl Scheduler {
         self.settling += batch.len();
         if let Some(first) = batch.first() {
             self.gate.finish(first.place.number, has_succeeded);
-        }
-    }
-
-    /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
-    pub(super) fn confirm_start(&mut self, start: Instant, is_called: bool, now: Instant) {
-        if let Some(permits) = self.permits.as_mut().filter(|_| !is_called) {
-            permits.undo_start();
-        }
-        match &mut self.rate {
-            Some(rate) if is_called => rate.confirm(start, now),
-            Some(rate) => rate.refund(start),
-            None => {}
         }
     }
 
@@ -558,7 +484,7 @@ impl Scheduler {
         self.started -= 1;
         self.started_bytes -= place.size;
         self.settling -= 1;
-        if self.isolator.end(place.number) {
+        if self.isolator.end(place.number, self.started == 0) {
             self.release_bystanders();
         }
     }
@@ -567,7 +493,7 @@ impl Scheduler {
     pub(super) fn advance(&mut self, now: Instant) {
         self.backlog.wake_due(now);
         self.isolate(now);
-        self.review(now);
+        self.releases.review(&self.backlog, &self.rules, self.gate.status(now), now);
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
@@ -592,12 +518,20 @@ impl Scheduler {
 
 /// Returns messages to the queue.
 impl Scheduler {
+    pub(super) fn is_releasing(&self) -> bool {
+        self.releases.are_pending()
+    }
+
+    pub(super) fn may_release(&self) -> bool {
+        self.releases.is_due() && self.receiving == 0
+    }
+
     pub(super) fn release_all(&mut self) {
-        self.want_release(Scope::All);
+        self.releases.want(Scope::All);
     }
 
     pub(super) fn release_unpinned(&mut self) {
-        self.want_release(Scope::Unpinned);
+        self.releases.want(Scope::Unpinned);
     }
 
     /// Returns the messages beside a suspect, unless that would use up their attempts.
@@ -607,51 +541,12 @@ impl Scheduler {
         }
     }
 
-    fn want_release(&mut self, scope: Scope) {
-        match &mut self.release {
-            Release::Idle => self.release = Release::Wanted(scope),
-            Release::Wanted(wanted) => *wanted = scope.max(*wanted),
-            Release::Running { next, .. } => *next = Some(scope).max(*next),
-        }
-    }
-
     /// Returns the messages to requeue, oldest first, if a release can begin. Then the caller releases the source.
     pub(super) fn begin_release(&mut self) -> Option<Vec<Box<InFlight>>> {
-        let (Release::Wanted(scope), true) = (self.release, self.may_release()) else { return None };
-        let messages = match scope {
-            Scope::Unpinned => self.backlog.drain(|place| place.is_pinned),
-            Scope::All => self.backlog.drain(|_| false),
-        };
-        self.release = Release::Running { messages: messages.len(), next: None };
-        Some(messages)
+        if self.may_release() { self.releases.begin(&mut self.backlog) } else { None }
     }
 
     pub(super) fn end_release(&mut self) {
-        if let Release::Running { next, .. } = self.release {
-            self.release = next.map_or(Release::Idle, Release::Wanted);
-        }
-    }
-
-    /// Releases messages that wait for too long, or that another consumer could handle while this one is blocked.
-    fn review(&mut self, now: Instant) {
-        let is_blocked = self.rules.order != Order::ByKeyThroughRetries
-            && matches!(
-                self.gate.status(now),
-                Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen)
-            );
-        if let Some(review) = self.review.take_if(|review| review.at <= now)
-            && !self.is_releasing()
-        {
-            if review.was_blocked && is_blocked {
-                self.release_all();
-            } else if self.is_overdue(self.backlog.longest_wait(now)) {
-                self.release_unpinned();
-            }
-        }
-        // Only an engine without an order returns its prefetched messages by itself.
-        let keeps_messages = self.rules.order != Order::None || !self.rules.has_engine;
-        if self.review.is_none() && (self.backlog.len() > 0 || is_blocked && keeps_messages) {
-            self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
-        }
+        self.releases.running = None;
     }
 }

@@ -1,8 +1,8 @@
-//! The settings that all kinds of consumers have, their checks, and the start.
+//! The settings that consumers and streams have, their checks, and the start.
 
 use std::collections::HashSet;
+use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -10,17 +10,15 @@ use tokio::sync::watch;
 use super::call::Caller;
 use super::callee::Callee;
 use super::clocked;
-use super::control::{Control, LOG, prefetch};
-use super::decision::OnResult;
+use super::control::{Control, LOG, Program};
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
-use super::log::warn_about_ignored_prefetch;
+use super::on_result::OnResult;
 #[cfg(feature = "crash-test")]
 use super::probe::{self, Probed, ProbedConsumer};
-use super::reporter::Reporter;
-use super::retry_limits::{check_retries, limits};
+use super::retry_limits::check_retries;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
@@ -28,10 +26,9 @@ use crate::broker::SharedLimit;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
+use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::MAX_DELIVERIES;
-use crate::source::{
-    Internals, MessageSource, Prefetch, adapt, innermost, is_keyed_by_single_consumer, key_facts,
-};
+use crate::source::{MessageSource, Prefetch, Reader, SourceState, adapt, engine_state, key_facts};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -45,7 +42,8 @@ const START: &str = "start consumer";
 
 pub(super) struct Settings {
     pub(super) source: Arc<dyn MessageSource>,
-    pub(super) handler: Box<dyn Callee>,
+    /// True for a stream.
+    pub(super) is_loop: bool,
     pub(super) handler_name: Arc<str>,
     /// The circuit breakers inside of the handler.
     pub(super) breakers: Vec<CircuitBreaker>,
@@ -73,14 +71,10 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(
-        source: Arc<dyn MessageSource>,
-        handler: Box<dyn Callee>,
-        handler_name: Arc<str>,
-    ) -> Self {
+    pub(super) fn new(source: Arc<dyn MessageSource>, handler_name: Arc<str>) -> Self {
         Self {
             source,
-            handler,
+            is_loop: false,
             handler_name,
             breakers: Vec::new(),
             routes: None,
@@ -105,65 +99,58 @@ impl Settings {
         }
     }
 
-    pub(super) fn start(mut self) -> Result<ConsumerHandle> {
-        self.check()?;
-        if key_facts(&*self.source).is_left_to_consumer {
+    /// Returns the settings of a stream, with the prefetch limits that the program has given to its source.
+    pub(super) fn for_loop(source: Arc<dyn MessageSource>) -> Self {
+        let Prefetch { messages, bytes, of_single_consumer, .. } = SourceState::of(&*source).prefetch;
+        let messages = of_single_consumer.or(Some(messages).filter(|messages| *messages < usize::MAX));
+        Self {
+            is_loop: true,
+            max_prefetch: messages.unwrap_or(Prefetch::DEFAULT_MAX),
+            max_prefetch_bytes: bytes,
+            ..Self::new(source, "".into())
+        }
+    }
+
+    /// Tells the source who reads it. Returns the state for that reader, and its function for keys.
+    pub(super) fn connect(mut self) -> (Arc<Control>, Option<KeyOf>) {
+        let source = SourceState::of(&*self.source);
+        if source.keys.is_left_to_consumer {
             self.ordered_by.get_or_insert(KeyOf::Own);
         }
-        self.source = adapt(self.source);
-        if let Some(engine) = innermost(&*self.source).internals().filter(|_| self.limits_deliveries) {
-            engine.state.watch_crashes();
-        }
-        let mut rules = self.rules();
-        if let Some(Internals { keys, .. }) = innermost(&*self.source).internals() {
-            keys.is_ordered_by_key.store(rules.is_ordered_by_key, Ordering::Relaxed);
-        }
-        if !self.source.set_prefetch(prefetch(rules)) {
-            if rules.order != Order::None {
-                warn_about_ignored_prefetch(self.source.queue_name());
+        let mut rules = self.rules(&source);
+        if self.is_loop && rules.order == Order::None {
+            // The limits of the program stay as they are, which only an engine shows.
+            if rules.has_engine {
+                self.source.set_prefetch(Prefetch { reader: rules.reader, ..source.prefetch });
             }
+        } else if !self.source.set_prefetch(rules.prefetch()) {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
+        let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by.take());
+        let Self { source, handler_name, routes, retry_policy, readiness, breakers, on_event, .. } = self;
+        let program = Program { source, handler_name, routes, retry_policy, readiness, breakers, on_event };
+        (Control::new(program, rules), key_of)
+    }
+
+    /// Starts a consumer.
+    pub(super) fn start(mut self, handler: Box<dyn Callee>) -> Result<ConsumerHandle> {
+        self.check()?;
+        self.source = adapt(self.source);
         self.breakers.extend(self.circuit_breaker.clone());
-        let names = (self.handler_name, self.routes);
-        let control =
-            Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
+        let (circuit_breaker, on_result) = (self.circuit_breaker.take(), self.on_result.take());
+        let mut shared_limits = take(&mut self.shared_limits);
+        let Self { rate_limit, drain_timeout, .. } = self;
+        let (control, key_of) = self.connect();
         control.update(|state, _| {
-            state.scheduler.set_rate_limit(self.rate_limit);
-            state.scheduler.permits = SharedLimit::permits(&mut self.shared_limits);
+            state.scheduler.rates.set_own(rate_limit);
+            state.scheduler.rates.shared = SharedLimit::permits(&mut shared_limits);
         });
-        let queue = &*control.queue;
-        let retries = control.retry_policy.retries();
-        tracing::info!(
-            target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
-            max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
-            retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
-        );
-        if let Some(max_prefetch) =
-            rules.fixed_prefetch.filter(|limit| *limit < rules.concurrency * rules.batch_size)
-        {
-            tracing::warn!(
-                target: LOG, queue, max_prefetch,
-                "some workers will stay idle: on a keyed queue, `max_prefetch` also limits running messages, and \
-                 it is lower than the consumer's concurrency ({:?}); on every replica, raise `max_prefetch` to a \
-                 few times the concurrency",
-                rules.concurrency * rules.batch_size
-            );
-        }
-        check_retries(&*control.source, &control.retry_policy);
-        let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
-        let handler = self.handler;
+        log_start(&control);
         #[cfg(feature = "crash-test")]
-        let (handler, key_of) = attach_probe(&control, handler, key_of, rules.per_key == 1);
-        let caller = Caller {
-            control: Arc::clone(&control),
-            handler: clocked::attach(&control, handler),
-            circuit_breaker: self.circuit_breaker,
-            on_result: self.on_result,
-        };
-        let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
-        let supervisor = supervisor::run(caller, key_of, self.shared_limits, reporter, self.drain_timeout);
-        tokio::spawn(tracked(&*control.clock, supervisor));
+        let (handler, key_of) = attach_probe(&control, handler, key_of, control.rules.per_key == 1);
+        let handler = clocked::attach(&control, handler);
+        let caller = Caller { control: Arc::clone(&control), handler, circuit_breaker, on_result };
+        tokio::spawn(tracked(&*control.clock, supervisor::run(caller, key_of, shared_limits, drain_timeout)));
         Ok(ConsumerHandle::new(control))
     }
 
@@ -211,7 +198,7 @@ impl Settings {
         Err(invalid(START, text))
     }
 
-    fn rules(&self) -> Rules {
+    fn rules(&self, source: &SourceState) -> Rules {
         let (capabilities, per_key) =
             (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
         let rules = Rules {
@@ -227,18 +214,25 @@ impl Settings {
                 None if self.per_key.is_empty() => Order::None,
                 None => Order::ByKey,
             },
-            retry_limits: limits(&*self.source),
-            is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
+            retry_limits: source.retry_limits,
+            reader: Reader {
+                is_loop: self.is_loop,
+                counts_crashes: self.limits_deliveries,
+                is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
+                is_behind_wrapper: false,
+            },
+            is_sequential: self.is_loop && source.has_order(),
             per_key,
             is_partitioned: capabilities.partitioned,
             has_exact_attempts: capabilities.exact_attempts,
-            has_engine: innermost(&*self.source).internals().is_some(),
+            has_engine: engine_state(&*self.source).is_some(),
             idle_timeout: self.idle_timeout,
             call_timeout: self.timeout,
-            limits_deliveries: self.limits_deliveries,
+            // The dead letters of a dead-letter queue stay in it.
+            limits_deliveries: self.limits_deliveries && !is_dead_letter_queue(self.source.queue_name()),
             max_deliveries: MAX_DELIVERIES.max(self.retry_policy.attempts()),
         };
-        if !is_keyed_by_single_consumer(&*self.source) {
+        if !source.is_keyed_by_single_consumer() {
             return rules;
         }
         Rules {
@@ -250,6 +244,29 @@ impl Settings {
             ..rules
         }
     }
+}
+
+/// Logs the start of a consumer, and warns of settings that cannot have their effect.
+fn log_start(control: &Control) {
+    let (queue, rules) = (&*control.queue, &control.rules);
+    let retries = control.retry_policy.retries();
+    tracing::info!(
+        target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
+        max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
+        retries, timeout = rules.call_timeout.map(tracing::field::debug), "the consumer has started"
+    );
+    if let Some(max_prefetch) =
+        rules.fixed_prefetch.filter(|limit| *limit < rules.concurrency * rules.batch_size)
+    {
+        tracing::warn!(
+            target: LOG, queue, max_prefetch,
+            "some workers will stay idle: on a keyed queue, `max_prefetch` also limits running messages, and \
+             it is lower than the consumer's concurrency ({:?}); on every replica, raise `max_prefetch` to a \
+             few times the concurrency",
+            rules.concurrency * rules.batch_size
+        );
+    }
+    check_retries(&*control.source, &control.retry_policy);
 }
 
 /// Wraps the handler and the function for keys, if a crash test runs the consumer.

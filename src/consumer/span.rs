@@ -6,7 +6,8 @@ use tracing::Span;
 use tracing::field::{Empty, display};
 
 use super::control::Control;
-use super::in_flight::Decision;
+use super::in_flight::InFlight;
+use super::verdict::Verdict;
 use crate::error::Escaped;
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
@@ -65,9 +66,9 @@ pub(super) fn of_call<'a>(control: &Control, messages: impl Iterator<Item = &'a 
     span
 }
 
-/// Records the final decision in the span of a message, and closes the span.
-pub(super) fn end(Decision { span, outcome, settlement, .. }: &mut Decision) {
-    let span = replace(span, Span::none());
+/// Records the verdict in the span of a message, and closes the span.
+pub(super) fn end(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
+    let span = replace(&mut call.span, Span::none());
     if span.is_disabled() {
         return;
     }

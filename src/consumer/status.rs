@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::progress::StallReason;
 use crate::broker::QueueStats;
 use crate::error::Error;
 
@@ -35,6 +36,18 @@ pub enum Status {
     Stopped,
     /// It handles messages, but fewer than it could.
     Throttled(ThrottleReason),
+}
+
+impl Status {
+    pub(super) fn reason_to_hold_back(self) -> Option<StallReason> {
+        Some(match self {
+            Self::Paused(PauseReason::Requested) => StallReason::Paused,
+            Self::Paused(PauseReason::NotReady) => StallReason::NotReady,
+            Self::Paused(PauseReason::CircuitOpen) => StallReason::CircuitOpen,
+            Self::Throttled(ThrottleReason::SuspectMessage) => StallReason::SuspectMessage,
+            Self::Running | Self::Stopping | Self::Stopped => return None,
+        })
+    }
 }
 
 /// The reason why a consumer receives no messages.

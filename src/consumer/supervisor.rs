@@ -1,21 +1,16 @@
-//! Owns the tasks of a consumer. Watches them, the time, the readiness and the circuit breakers until it stops.
+//! Owns the tasks of a consumer. Watches them until it stops.
 //!
 //! A worker that panics starts again. Any other task that dies ends the consumer with an error, and a guard sets the report
 //! even if the supervisor itself is dropped.
 
-use std::future::pending;
-use std::mem::replace;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::future::select_all;
-use tokio::sync::futures::OwnedNotified;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 
-use super::announcer::Announcer;
 use super::call::Caller;
-use super::control::{Control, LOG, prefetch};
+use super::control::{Control, LOG};
 use super::drain::{Tasks, drain};
 use super::idle;
 use super::keys::KeyOf;
@@ -23,16 +18,15 @@ use super::losses;
 use super::neighbours;
 use super::progress::StallReason;
 use super::release;
-use super::reporter::Reporter;
+use super::report;
 use super::reserver;
-use super::settler::Settler;
+use super::settle::Settler;
 use super::status::{ShutdownReport, Status};
+use super::watcher;
 use super::worker::Workers;
 use crate::broker::SharedLimit;
-use crate::clock::{Clock, earliest, tracked};
+use crate::clock::tracked;
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
-use crate::handler::CircuitBreaker;
-use crate::source::innermost;
 use crate::warnings::limited_error;
 
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
@@ -43,31 +37,32 @@ pub(super) fn run(
     caller: Caller,
     key_of: Option<KeyOf>,
     shared_limits: Vec<SharedLimit>,
-    reporter: Reporter,
     drain_timeout: Duration,
 ) -> impl Future<Output = ()> {
     // Outside of the task, because a runtime that ends can drop the task before its first step.
     let guard = ReportGuard(Arc::clone(&caller.control));
     async move {
-        let (control, reporter) = (&guard.0, Arc::new(reporter));
+        let control = &guard.0;
         let clock = &*control.clock;
         let (settling, started) = mpsc::unbounded_channel();
         let mut tasks = Tasks {
             workers: JoinSet::new(),
-            reporting: JoinSet::from_iter([tracked(clock, Arc::clone(&reporter).run(started))]),
-            releasing: JoinSet::from_iter([tracked(clock, release::run(Arc::clone(&reporter)))]),
+            reporting: JoinSet::from_iter([tracked(clock, report::run(Arc::clone(control), started))]),
+            releasing: JoinSet::from_iter([tracked(clock, release::run(Arc::clone(control)))]),
             sweeping: JoinSet::from_iter([tracked(clock, losses::run(Arc::clone(control)))]),
             reserving: JoinSet::new(),
         };
         if !shared_limits.is_empty() {
             tasks.reserving.spawn(tracked(clock, reserver::run(Arc::clone(control), shared_limits)));
         }
-        let workers = Arc::new(Workers { caller, key_of, settler: Settler { reporter, settling } });
+        let workers =
+            Arc::new(Workers { caller, key_of, settler: Settler { control: Arc::clone(control), settling } });
         // In this order, no worker starts while another consumer runs a prime suspect.
         let running = async {
             tokio::select! {
                 biased;
                 _ = neighbours::run(control) => {}
+                () = watcher::run(control) => {}
                 () = supervise(workers, &mut tasks) => {}
                 () = idle::run(control) => {}
             }
@@ -106,26 +101,14 @@ impl Drop for ReportGuard {
 async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let control = &*workers.caller.control;
     let mut concurrency = control.rules.concurrency;
-    let mut announcer = Announcer::new(control);
-    let mut ready = control.readiness.clone();
-    let mut blockage = innermost(&*control.source).internals().map(|source| source.blockage.subscribe());
-    // The source may have found one while it opened.
-    blockage.iter_mut().for_each(watch::Receiver::mark_changed);
-    let mut blocking_keys = control.blocking_keys.clone();
     loop {
-        let circuits = control.breakers.iter().map(CircuitBreaker::next_change).collect();
-        let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
         let view = control.read(|state| state.view);
         if view.status == Status::Stopping {
             return;
         }
-        announcer.announce(view, is_check_due, now);
-        // A program with a time limit has said how long a call may take.
-        if is_check_due && control.rules.call_timeout.is_none() {
-            announcer.announce_long_calls(now);
-        }
-        if replace(&mut concurrency, view.concurrency) != concurrency {
-            control.read(|state| control.source.set_prefetch(prefetch(state.scheduler.rules())));
+        if view.concurrency != concurrency {
+            concurrency = view.concurrency;
+            control.read(|state| control.source.set_prefetch(state.scheduler.rules().prefetch()));
         }
         // Workers beyond a lowered limit stay, and are idle.
         while tasks.workers.len() < concurrency {
@@ -133,7 +116,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         }
         tokio::select! {
             biased;
-            () = control.until(|later| later != view) => {}
+            () = control.until(|later| later.status == Status::Stopping || later.concurrency != concurrency) => {}
             Some(ended) = tasks.workers.join_next() => match ended {
                 Ok(Ok(())) => {}
                 Ok(Err(failed)) => control.fail(failed),
@@ -147,11 +130,6 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
             // This task ends by itself when the shutdown begins.
             Some(ended @ Err(_)) = tasks.reserving.join_next() => control.fail(died("reserve permits", ended)),
-            () = changed(&mut ready) => {}
-            () = changed(&mut blockage) => announcer.announce_progress(control.clock.now()),
-            () = changed(&mut blocking_keys) => {}
-            () = circuit_changed(circuits) => {}
-            () = reached(&*control.clock, earliest(view.deadline, announcer.deadline())) => {}
         }
     }
 }
@@ -162,7 +140,7 @@ fn note_panic(control: &Control, panic: &JoinError) {
         panic = %Escaped(panic), "a worker panicked; restarting it"
     );
     control.update(|state, now| {
-        state.watchdog.note_setback(StallReason::Source, panic.to_string(), RESTART_PAUSE, now)
+        state.stalls.note_setback(StallReason::Source, panic.to_string(), RESTART_PAUSE, now)
     });
 }
 
@@ -177,27 +155,4 @@ fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
         },
     );
     Error::new(ErrorKind::Other, operation).with_message(text)
-}
-
-/// Waits until the value changes or its sender is dropped.
-async fn changed<T>(watched: &mut Option<watch::Receiver<T>>) {
-    let Some(receiver) = watched else { return pending().await };
-    if receiver.changed().await.is_err() {
-        *watched = None;
-    }
-}
-
-/// Waits until a circuit changes. Another consumer or a request can do that.
-async fn circuit_changed(circuits: Vec<OwnedNotified>) {
-    if circuits.is_empty() {
-        return pending().await;
-    }
-    select_all(circuits.into_iter().map(Box::pin)).await;
-}
-
-async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => clock.sleep_until(deadline).await,
-        None => pending().await,
-    }
 }

@@ -29,15 +29,16 @@
 //! |---|---|---|
 //! | 1. A batch is fetched. | `engine/fetch.rs`, `drivers/<broker>/driver.rs` | `engine/state.rs` plans it from `pace.rs`, `budget.rs`, `parallel.rs` and `recovery.rs`. |
 //! | 2. It waits in the engine. | `engine/sweep.rs` | `engine/buffer.rs` and `delayed.rs` hold the messages, and `holds.rs` the refused retries. |
-//! | 3. A worker receives messages. | `consumer/worker.rs`, `source.rs`, `engine.rs`, `engine/receive.rs` | Each becomes an `InFlight` of `consumer/in_flight.rs`, with a key from `keys.rs` and a route from `handler/routes.rs`. |
-//! | 4. They wait for their turn. | `consumer/control.rs` | `consumer/scheduler.rs` decides, with the parts in `scheduler/`. `decision.rs` admits and starts each message. |
+//! | 3. A worker receives messages. | `consumer/intake.rs`, `engine.rs`, `engine/receive.rs` | Each becomes an `InFlight` of `consumer/in_flight.rs`, with a key from `keys.rs` and a route from `handler/routes.rs`. |
+//! | 4. They wait for their turn. | `consumer/control.rs` | `consumer/scheduler.rs` decides, with the parts in `scheduler/`. `lifecycle.rs` admits and starts each message. |
 //! | 5. The payload is decoded, and the handler is called. | `consumer/call.rs`, `callee.rs`, `tempo.rs`, `handler/decoder.rs`, `guard.rs` | `handler/context.rs`, `handler/event.rs`, `consumer/running.rs` and `span.rs` describe the call. |
-//! | 6. The result becomes a settlement. | `consumer/call.rs`, `worker.rs` | `consumer/decision.rs` applies `on_result.rs` and `retry_policy.rs`. |
-//! | 7. The settlement reaches the broker. | `consumer/settler.rs`, `engine/settle.rs` | `engine/batches.rs` groups the actions, and `reply.rs` returns their results. |
-//! | 8. The result is reported. | `consumer/reporter.rs` | `consumer/log.rs`, `watchdog.rs` |
+//! | 6. The result becomes a settlement. | `consumer/verdict.rs` | `on_result.rs` chooses one, and `retry_policy.rs` has the delays. |
+//! | 7. The settlement reaches the broker. | `consumer/settle.rs`, `engine/settle.rs` | `engine/batches.rs` groups the actions, and `reply.rs` returns their results. |
+//! | 8. The result is reported. | `consumer/report.rs` | `consumer/log.rs`, `stall.rs` |
 //!
-//! From step 3 to step 7, `source/keeper.rs` has the receipt. Its sweep runs in `consumer/losses.rs`, and for a stream in
-//! `source/background.rs`. A message that leaves without a call goes through `consumer/release.rs` and `engine/release.rs`.
+//! From step 3 to step 7, `source/keeper.rs` has the receipt, and `consumer/losses.rs` runs its sweep. A message that leaves
+//! without a call goes through `consumer/release.rs` and `engine/release.rs`. In a stream, `consumer/feed.rs` replaces this
+//! file, and the loop of the program is step 5.
 //!
 //! A message meets two locks: that of the consumer in `consumer/control.rs`, and that of the engine in `engine/shared.rs`. If
 //! a thread holds both, it has taken the consumer's first.
@@ -45,34 +46,24 @@
 use std::mem::{replace, take};
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use futures::future::{Either, select};
 use futures::poll;
 use tokio::sync::futures::Notified;
 use tokio::task;
 
 use super::call::Caller;
-use super::callee::each;
 use super::control::{Control, State};
-use super::decision;
-use super::in_flight::{InFlight, Place};
-use super::keys::{KeyOf, follow_queue};
-use super::progress::StallReason;
-use super::scheduler::{Order, Step};
-use super::settler::Settler;
-use super::status::{PauseReason, Status};
+use super::in_flight::InFlight;
+use super::intake::{self, Intake};
+use super::keys::KeyOf;
+use super::lifecycle;
+use super::scheduler::Step;
+use super::settle::Settler;
 use super::tempo::Tempo;
-use crate::clock::within;
-use crate::error::{Chain, Error, Escaped, Result};
+use crate::error::Result;
 use crate::handler::Origin;
-use crate::source::{Delivery, Nack, REQUEUE_PAUSES, settle};
-
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
-
-/// The longest wait for the keys of new messages.
-const KEY_WAIT: Duration = Duration::from_secs(5);
+use crate::source::{Nack, REQUEUE_PAUSES, SourceState, settle};
 
 /// The number of acks at which their batch is sent, although more messages could start.
 const MAX_GATHERED_ACKS: usize = 64;
@@ -122,7 +113,7 @@ impl Workers {
         let (queue, clock) = (Arc::clone(&control.queue), Arc::clone(&control.clock));
         let (shutdown, has_exact_attempts) = (control.shutdown.clone(), control.rules.has_exact_attempts);
         let consumer = Some(Arc::downgrade(&self.caller.control) as _);
-        let group = crate::source::group_of(&*control.source);
+        let group = SourceState::of(&*control.source).group;
         let task = task::id();
         control.update(|state, _| state.worker_tasks.insert(task));
         let mut worker = Worker {
@@ -137,7 +128,7 @@ impl Workers {
             requeued: 0,
         };
         if !pause.is_zero() {
-            worker.pause(pause).await;
+            intake::pause(control, pause).await;
         }
         loop {
             let interrupted = control.receivers.notified();
@@ -169,21 +160,15 @@ impl Worker<'_> {
     fn end_activity(&mut self, state: &mut State, now: Instant) {
         match replace(&mut self.activity, Activity::None) {
             Activity::Idle => state.idle -= 1,
-            Activity::Receiving(wanted) => {
-                state.scheduler.end_receive(wanted);
-                self.batch
-                    .drain(..)
-                    .for_each(|in_flight| decision::admit(self.control, in_flight, state, now));
-                if self.control.rules.is_ordered_by_key {
-                    follow_queue(self.control, state);
-                }
-            }
+            Activity::Receiving(wanted) => intake::end(self.control, wanted, &mut self.batch, state, now),
             Activity::Calling { .. } => {
                 self.tempo.end_call(now);
-                decision::conclude(self.control, &mut self.batch, state, now);
+                lifecycle::end(self.control, &mut self.batch, state, now);
                 if self.batch.iter().all(|in_flight| in_flight.is_acked()) {
                     self.requeued = 0;
                     state.acks.append(&mut self.batch);
+                } else {
+                    lifecycle::defer_waiting(self.control, &mut self.batch, state, now);
                 }
             }
             Activity::Settling | Activity::None => {}
@@ -206,12 +191,12 @@ impl Worker<'_> {
             }
             return Activity::Settling;
         }
-        let for_all = self.tempo.is_quick && self.control.source.internals().is_some();
+        let for_all = self.tempo.is_quick && self.control.source.watched_state().is_some();
         match state.scheduler.next(&mut self.batch, for_all, now) {
             Step::Start => {
-                decision::start(self.control, &mut self.batch, state, now);
+                lifecycle::start(self.control, &mut self.batch, state, now);
                 self.tempo.call_began = now;
-                Activity::Calling { began: now, is_rate_limited: state.scheduler.has_rate_limit() }
+                Activity::Calling { began: now, is_rate_limited: state.scheduler.rates.exist() }
             }
             Step::Receive(wanted) => Activity::Receiving(wanted),
             Step::Wait => {
@@ -225,101 +210,20 @@ impl Worker<'_> {
 
 /// The activities.
 impl Worker<'_> {
-    /// Waits for messages, until the scheduler no longer wants them.
     async fn receive(&mut self, wanted: usize, interrupted: Notified<'_>) -> Result<()> {
-        // `tokio::select!` may yield first, and the other workers cannot receive these messages meanwhile.
-        let received = match select(pin!(self.receive_from_source(wanted)), pin!(interrupted)).await {
-            Either::Left((received, _)) => received,
-            Either::Right(_) => Ok(()),
-        };
-        if let Err(error) = received {
-            return self.fail_receive(error).await;
-        }
-        if let Some(key_of) = &self.shared.key_of {
-            self.find_keys(key_of).await;
-        }
-        Ok(())
-    }
-
-    async fn receive_from_source(&mut self, wanted: usize) -> Result<()> {
-        let source = &self.control.source;
-        if wanted == 1 {
-            let delivery = source.receive().await?;
-            self.accept([delivery]);
+        let control = self.control;
+        let intake = Intake { control, key_of: self.shared.key_of.as_ref(), batch: &mut self.batch };
+        let Err(error) = intake.receive(wanted, interrupted, &mut self.tempo.is_quick).await else {
             return Ok(());
-        }
-        let mut receiving = source.receive_batch(wanted);
-        let deliveries = match poll!(&mut receiving) {
-            Poll::Ready(deliveries) => deliveries,
-            Poll::Pending => {
-                self.tempo.is_quick = false;
-                // In a quiet queue, each worker waits for its own message, which then starts without a further wake-up.
-                let rules = self.control.read(|state| state.scheduler.rules());
-                if rules.order == Order::None && rules.batch_size == 1 {
-                    return Ok(());
-                }
-                receiving.await
-            }
         };
-        self.accept(deliveries?);
-        Ok(())
-    }
-
-    /// Does the work for new messages that needs no lock.
-    fn accept(&mut self, deliveries: impl IntoIterator<Item = Delivery>) {
-        let Control { clock, routes, .. } = self.control;
-        let (now, wall) = (clock.now(), self.shared.key_of.as_ref().map(|_| clock.wall()));
-        for Delivery { message, receipt } in deliveries {
-            let mut in_flight = InFlight::new(message, receipt, now);
-            if let Some(wall) = wall {
-                // Only an ordered source keeps messages for long.
-                in_flight.place.age =
-                    wall.duration_since(in_flight.message.received_at()).unwrap_or_default();
-                in_flight.place.key = Some(Place::ANY_KEY);
-            }
-            if let Some(routes) = routes {
-                (in_flight.place.route, in_flight.other_kind) = routes.find_early(&in_flight.message);
-            }
-            self.batch.push(in_flight);
-        }
-    }
-
-    /// Sets the keys of new messages. Waits for a codec only briefly, because their leases are not renewed yet.
-    async fn find_keys(&mut self, key_of: &KeyOf) {
-        let control = self.control;
-        let mut finding = pin!(each(&mut self.batch, |in_flight| async {
-            // Decoding may be what kills the process, so it has to wait until such a message is alone.
-            if !(in_flight.message.is_prime_suspect() && control.rules.limits_deliveries) {
-                let key = key_of.key(control, &in_flight.message).await;
-                in_flight.place.key = key.as_ref().map(|key| key.hash);
-                in_flight.key_text = key.and_then(|key| key.text);
-            }
-        }));
-        if poll!(finding.as_mut()).is_pending() {
-            let limit = control.capabilities.lease.map_or(KEY_WAIT, |lease| KEY_WAIT.min(lease / 4));
-            within(&*control.clock, limit, select(finding, pin!(until_held_up(control)))).await;
-        }
-    }
-
-    async fn fail_receive(&mut self, error: Error) -> Result<()> {
-        let control = self.control;
-        control.update(|state, now| {
-            self.end_activity(state, now);
-            state.stats.receive_errors += 1;
-            state.watchdog.note_setback(StallReason::Source, Chain(&error).to_string(), ERROR_PAUSE, now);
-        });
-        if !error.is_transient() {
-            return Err(error);
-        }
-        tracing::debug!(queue = &*control.queue, error = %Escaped(Chain(&error)), "could not receive a message");
-        self.pause(ERROR_PAUSE).await;
-        Ok(())
+        control.update(|state, now| self.end_activity(state, now));
+        intake::recover(control, error).await
     }
 
     async fn call(&mut self, began: Instant, is_rate_limited: bool) {
         let confirm = |is_called| {
             if is_rate_limited {
-                self.control.update(|state, now| state.scheduler.confirm_start(began, is_called, now));
+                self.control.update(|state, now| state.scheduler.rates.confirm(began, is_called, now));
             }
         };
         {
@@ -330,7 +234,7 @@ impl Worker<'_> {
                 return handling.await;
             }
         }
-        confirm(self.batch.iter().any(|in_flight| in_flight.is_called() && !in_flight.met_open_circuit()));
+        confirm(self.batch.iter().any(|in_flight| in_flight.call.is_made && !in_flight.met_open_circuit()));
     }
 
     async fn settle(&mut self) {
@@ -339,22 +243,11 @@ impl Worker<'_> {
             let all_return_at_once = self.shared.settler.settle(&mut self.batch);
             self.requeued = if all_return_at_once { self.requeued.saturating_add(1) } else { 0 };
             if all_return_at_once {
-                self.pause(REQUEUE_PAUSES.delay(self.requeued, 0)).await;
+                intake::pause(self.control, REQUEUE_PAUSES.delay(self.requeued, 0)).await;
             }
         }
         self.tempo.share_thread().await;
     }
-
-    async fn pause(&self, duration: Duration) {
-        within(&*self.control.clock, duration, until_held_up(self.control)).await;
-    }
-}
-
-/// Waits until the program pauses or stops the consumer.
-async fn until_held_up(control: &Control) {
-    control
-        .until(|view| matches!(view.status, Status::Stopping | Status::Paused(PauseReason::Requested)))
-        .await;
 }
 
 impl Drop for Worker<'_> {

@@ -43,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::queue::dead_letter_queue;
-use crate::source::{MessageSource, read_stats_with};
+use crate::source::{MessageSource, describe};
 
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -214,7 +214,9 @@ impl MemoryQueue {
             Arc::clone(&self.shared.clock),
         ));
         let queue = self.clone();
-        read_stats_with(&*source, Box::new(move || Box::pin(ready(Ok(queue.stats())))));
+        describe(&*source, |state| {
+            state.read_stats = Some(Arc::new(move || Box::pin(ready(Ok(queue.stats())))))
+        });
         source
     }
 

@@ -83,13 +83,12 @@ impl<T> Buffer<T> {
     pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
         let size = message.size();
         self.bytes += size;
-        self.ready
-            .push_back((Receipt::of_engine(), Held { message, claim, size, since: now, is_retry: false }));
+        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now, is_retry: false }));
     }
 
     /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
     pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
-        let (receipt, size) = (Receipt::of_engine(), message.size());
+        let (receipt, size) = (Receipt::new(), message.size());
         self.bytes += size;
         self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due, is_retry: true });
         receipt
@@ -98,6 +97,11 @@ impl<T> Buffer<T> {
     /// Returns a message in flight.
     pub(super) fn message(&self, receipt: &Receipt) -> Option<&Message> {
         self.in_flight.get(&receipt.number()).map(|held| &held.message)
+    }
+
+    /// Returns the receipt of the message in flight, if there is exactly one.
+    pub(super) fn only_in_flight(&self) -> Option<Receipt> {
+        self.in_flight.keys().next().filter(|_| self.in_flight.len() == 1).copied().map(Receipt::numbered)
     }
 
     /// Puts the next message in flight. Forgets messages whose claim has ended.

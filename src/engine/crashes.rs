@@ -10,8 +10,6 @@ use crate::message::Message;
 const MEMORY: Duration = Duration::from_secs(3_600);
 
 pub(super) struct CrashWatch {
-    /// True once a consumer or a stream applies the rules for crashes. Tools and plain calls of `receive` do not.
-    pub(super) is_wanted: bool,
     /// True once a copy has replaced a message with a [misleading](Self::is_misleading) count.
     pub(super) has_reset_count: bool,
     /// The driver's number of lost connections: the last one, and that before the recent losses.
@@ -23,14 +21,7 @@ pub(super) struct CrashWatch {
 
 impl CrashWatch {
     pub(super) fn new(lost: u64, now: Instant) -> Self {
-        Self {
-            is_wanted: false,
-            has_reset_count: false,
-            lost,
-            lost_earlier: lost,
-            lost_at: now,
-            may_hold_prime_suspect: false,
-        }
+        Self { has_reset_count: false, lost, lost_earlier: lost, lost_at: now, may_hold_prime_suspect: false }
     }
 
     pub(super) fn note_lost_connections(&mut self, lost: u64, now: Instant) {
@@ -58,8 +49,7 @@ impl CrashWatch {
 
     /// Returns true if lost connections have raised the count so far that the next process would take them for crashes.
     pub(super) fn is_misleading(&self, message: &Message) -> bool {
-        self.is_wanted
-            && message.unsettled_deliveries() >= Message::PRIME_SUSPECT - 1
+        message.unsettled_deliveries() >= Message::PRIME_SUSPECT - 1
             && message.crashes() < Message::SUSPICIOUS
     }
 }

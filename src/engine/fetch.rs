@@ -177,7 +177,6 @@ impl<D: Driver> Shared<D> {
             state.parallel.end(requested, 0);
             self.note_fetched(state);
             self.follow_keys(state, &[]);
-            self.warn_if_blockage_is_hidden(state);
             // Waiting can reserve messages, as a long poll of SQS does.
             state.pace.measure_if_outdated(self.clock.now());
             state.room() > 0
@@ -258,7 +257,8 @@ impl<D: Driver> Shared<D> {
     ///
     /// A lease outlives a lost connection, and a partition keeps its order, so those brokers get no copy.
     fn may_reset_count(&self, state: &Locked<'_, D>) -> bool {
-        self.capabilities.lease.is_none()
+        state.budget.limits.reader.counts_crashes
+            && self.capabilities.lease.is_none()
             && !self.capabilities.partitioned
             && !state.budget.limits.ordered
             && !self.driver.facts().has_single_consumer

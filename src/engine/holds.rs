@@ -56,6 +56,7 @@ impl<D: Driver> Shared<D> {
         self.renew(state, receipt.number(), Reply::Unwanted);
         self.delay(state, end, Delay::Hold { receipt, bytes, rest: delay - wait });
         self.start_reviews(state);
+        self.publish(state);
         if state.delayed.held_bytes() > state.budget.limits.bytes
             && !replace(&mut state.recovery.has_filled_prefetch, true)
         {

@@ -12,7 +12,8 @@ pub(super) struct KeyWatch {
     pub(super) was_keyed: bool,
     /// True while a consumer with `ordered_by_key` can leave the order to the broker.
     pub(super) is_left_to_broker: bool,
-    pub(super) was_blocked: bool,
+    /// True while the broker has only messages that wait for their keys.
+    pub(super) are_blocking: bool,
     /// The number of messages without a key. It jumps to [`MOST_KEYLESS`] at the first one with a key.
     keyless: u32,
 }

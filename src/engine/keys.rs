@@ -1,22 +1,19 @@
 //! Notices when the order of the keys is not what the program expects.
 
 use std::mem::replace;
-use std::sync::atomic::Ordering::Relaxed;
 
 use super::driver::Driver;
 use super::key_watch::MOST_KEYLESS;
 use super::shared::{LOG, Locked, Shared};
 use crate::message::Message;
-use crate::source::{Nack, Receipt};
+use crate::source::{Nack, Prefetch, Receipt};
 
 impl<D: Driver> Shared<D> {
     /// Follows what a fetch has shown about the keys.
     pub(super) fn follow_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
         let facts = self.driver.facts().keys;
-        let is_blocked = facts.has_waiting && fetched.is_empty();
-        if replace(&mut state.keys.was_blocked, is_blocked) != is_blocked {
-            self.keys.are_blocking.send_replace(is_blocked);
-        }
+        state.keys.are_blocking = facts.has_waiting && fetched.is_empty();
+        self.publish(state);
         let queue = self.driver.queue_name();
         let is_keyed = facts.max_per_key.is_some();
         if replace(&mut state.keys.was_keyed, is_keyed) && !is_keyed {
@@ -26,7 +23,7 @@ impl<D: Driver> Shared<D> {
                  that is not intended, convert it back with `windlass convert`"
             );
         }
-        let is_ordered_by_key = self.keys.is_ordered_by_key.load(Relaxed);
+        let is_ordered_by_key = state.budget.limits.reader.is_ordered_by_key;
         state.keys.is_left_to_broker = is_ordered_by_key && facts.keeps_order();
         if facts.keeps_order() || !is_keyed && is_ordered_by_key {
             self.check_ordered_queue(state, fetched);
@@ -39,7 +36,7 @@ impl<D: Driver> Shared<D> {
             && self.driver.facts().keys.is_left_to_consumer;
         let is_first = || {
             self.with(|state| {
-                !state.crashes.is_wanted
+                !state.budget.limits.reader.counts_crashes
                     && state.buffer.message(receipt).is_some_and(|message| message.key().is_some())
                     && !replace(&mut state.keys.has_lost_place, true)
             })
@@ -58,8 +55,8 @@ impl<D: Driver> Shared<D> {
     fn check_ordered_queue(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
         let queue = self.driver.queue_name();
         // A tool only passes the messages on, and `ordered_by` has its own keys.
-        let has_other_keys = state.budget.limits.ordered && !self.keys.is_ordered_by_key.load(Relaxed);
-        let needs_keys = state.crashes.is_wanted && !has_other_keys;
+        let Prefetch { ordered, reader, .. } = state.budget.limits;
+        let needs_keys = reader.counts_crashes && (!ordered || reader.is_ordered_by_key);
         if needs_keys && fetched.iter().any(|(message, _)| state.keys.lacks_keys(message)) {
             tracing::warn!(
                 target: LOG, queue,

@@ -3,14 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
-
 /// The current length. Reading it takes no lock, because each delivery and each settlement needs it.
 pub(super) struct LeaseLength {
     /// `None` if the broker has no leases, which never changes.
     nanoseconds: Option<AtomicU64>,
-    /// Wakes the keepers, which renew the leases of messages in flight.
-    pub(super) changes: watch::Sender<()>,
 }
 
 fn nanoseconds(length: Duration) -> u64 {
@@ -19,7 +15,7 @@ fn nanoseconds(length: Duration) -> u64 {
 
 impl LeaseLength {
     pub(super) fn new(length: Option<Duration>) -> Self {
-        Self { nanoseconds: length.map(nanoseconds).map(AtomicU64::new), changes: watch::Sender::default() }
+        Self { nanoseconds: length.map(nanoseconds).map(AtomicU64::new) }
     }
 
     pub(super) fn get(&self) -> Option<Duration> {
@@ -37,7 +33,6 @@ impl LeaseLength {
     pub(super) fn set(&self, length: Duration) {
         if let Some(known) = &self.nanoseconds {
             known.store(nanoseconds(length), Ordering::Relaxed);
-            self.changes.send_replace(());
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Lets a driver look at its broker again, because permissions, settings and leaders change while a source is open.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use super::driver::{CALL_LIMIT, Driver};
 use super::looks::{Findings, Look};
@@ -9,7 +8,7 @@ use super::recovery::{Call, is_unreachable};
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::within;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
-use crate::source::{Blockage, Prefetch};
+use crate::source::{Blockage, SourceState};
 
 const OPERATION: &str = "check queue";
 
@@ -59,14 +58,13 @@ impl<D: Driver> Shared<D> {
                     self.set_blockage(Some(Chain(&error).to_string()));
                 }
             }
-            self.warn_if_blockage_is_hidden(state);
             self.plan_look(state);
         });
     }
 
     /// Notifies consumers if a blockage begins or ends.
     pub(super) fn set_blockage(&self, cause: Option<String>) {
-        self.blockage.send_if_modified(|blockage| {
+        self.watched.send_if_modified(|SourceState { blockage, .. }| {
             let since = blockage.take().map(|earlier| earlier.since);
             *blockage =
                 cause.map(|cause| Blockage { cause, since: since.unwrap_or_else(|| self.clock.now()) });
@@ -74,30 +72,12 @@ impl<D: Driver> Shared<D> {
         });
     }
 
-    /// Warns once if the source is blocked, and a wrapper may hide that from its consumer.
-    pub(super) fn warn_if_blockage_is_hidden(&self, state: &Locked<'_, D>) {
-        // Each consumer sets limits. If it can find the engine, it also subscribes, and a stream watches crashes.
-        let is_hidden = state.budget.limits != Prefetch::default()
-            && self.blockage.receiver_count() == 0
-            && !state.crashes.is_wanted;
-        if is_hidden
-            && self.blockage.borrow().is_some()
-            && !self.wrapper.has_hidden_blockage.swap(true, Relaxed)
-        {
-            tracing::warn!(
-                target: LOG, queue = self.driver.queue_name(),
-                "the consumer is stalled (see the previous warning), but its status does not show this, probably \
-                 because a source wrapper does not implement `MessageSource::inner_source`; implement that \
-                 method"
-            );
-        }
-    }
-
     fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
         self.set_blockage(findings.blockage.take());
         state.looks.end(self.clock.now());
         state.looks.schedule(&findings);
         state.recovery.succeed(Call::Look);
+        self.publish(state);
         state.pace.set_horizon(self.driver.facts().prefetch_time);
         let (queue, (new, ended)) = (self.driver.queue_name(), state.looks.compare(findings));
         for text in new {

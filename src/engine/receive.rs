@@ -13,7 +13,7 @@ use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
 use crate::error::{ErrorKind, Result};
-use crate::source::Delivery;
+use crate::source::{Delivery, Issuer, Prefetch};
 use crate::warnings::limited_warn;
 
 impl<D: Driver> Shared<D> {
@@ -61,10 +61,14 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Opens a released source again. Returns false during a pause.
+    /// Opens a released source again. Returns false if the caller has to wait.
     fn may_deliver(&self, state: &mut Locked<'_, D>) -> Result<bool> {
         match state.phase {
             Phase::Open => {}
+            // The last stream of a keyed queue may still be returning its messages, which later ones must not overtake.
+            Phase::Released if state.releases > 0 && self.watched.borrow().keys.is_left_to_consumer => {
+                return Ok(false);
+            }
             Phase::Released => {
                 state.phase = Phase::Open;
                 self.progressed.notify_waiters();
@@ -93,6 +97,8 @@ impl<D: Driver> Shared<D> {
         let owns = self.ownership();
         let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
         let has_gap = self.gap();
+        let Prefetch { ordered, reader, .. } = state.budget.limits;
+        let issuer = Issuer { has_capabilities: !self.capabilities.are_default(), may_reorder: !ordered };
         from_fn(move || {
             if has_gap(state) {
                 return None;
@@ -101,7 +107,11 @@ impl<D: Driver> Shared<D> {
             let mut delivery = buffer.deliver(&may_start)?;
             crashes.note_delivery(&mut delivery.message, buffer);
             pace.count_received();
-            Some(self.guard(delivery))
+            delivery.receipt.set_issuer(issuer);
+            if reader.is_behind_wrapper {
+                delivery.receipt = self.guard(delivery.receipt);
+            }
+            Some(delivery)
         })
     }
 

@@ -37,12 +37,14 @@ impl<D: Driver> Shared<D> {
         if !state.is_closing() {
             state.phase = Phase::Released;
         }
+        state.releases += 1;
         self.start_fetching(state); // only stops the deliveries
         self.interrupt.notify_waiters();
         self.driver.interrupt_fetch();
         let (shared, (replies, released)) = (Arc::clone(self), Reply::for_call(1));
         state.spawn(async move {
             let result = shared.return_messages().await;
+            shared.with(|state| state.releases -= 1);
             // If other tasks still wait for messages, they start the fetching again.
             shared.arrived.notify_waiters();
             replies.for_each(|reply| shared.reply(reply, result.clone(), &mut Results::new()));
@@ -88,7 +90,7 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn close_once(self: &Arc<Self>) -> Result<()> {
-        self.streams.announce_close(&**self);
+        self.end_loop();
         self.with(|state| {
             if !state.is_closing() {
                 state.phase = Phase::Closing { error: None };

@@ -21,7 +21,7 @@ use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
-use crate::source::{DeadLetter, EngineState, Nack, Receipt, Settlement};
+use crate::source::{DeadLetter, Nack, Receipt, Settlement};
 
 /// The pause before a dead letter is sent again that could neither be moved nor delayed. Other messages go on.
 const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);

@@ -5,7 +5,6 @@
 //! block. A consumer may hold its own lock while it calls the engine, but never the other way round.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -24,11 +23,12 @@ use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
 use super::state::State;
-use super::wrapper::Wrapper;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
+use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Blockage, Capabilities, KeySignals, ReadStats, Streams};
+use crate::source::{Capabilities, Destination, Drops, SourceState};
+use crate::warnings::WarningLimit;
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -54,14 +54,10 @@ pub(super) struct Shared<D: Driver> {
     pub(super) runtime: OnceLock<Handle>,
     pub(super) tasks: TaskTracker,
     pub(super) closed: OnceCell<Result<()>>,
-    /// Set by a look, until the next one or until messages arrive.
-    pub(super) blockage: watch::Sender<Option<Blockage>>,
-    pub(super) streams: Streams,
-    pub(super) keys: KeySignals,
-    pub(super) wrapper: Wrapper,
-    pub(super) read_stats: OnceLock<ReadStats>,
-    pub(super) group: OnceLock<Arc<str>>,
-    pub(super) discards_dead_letters: AtomicBool,
+    /// The state for the consumer or the stream. Its lock is the innermost one.
+    pub(super) watched: watch::Sender<SourceState>,
+    pub(super) drops: Drops,
+    pub(super) wrapper_warnings: WarningLimit,
     this: Weak<Self>,
 }
 
@@ -112,7 +108,10 @@ impl<D: Driver> Shared<D> {
         let mut state =
             State::new(facts.prefetch_time, parallel, allowance, facts.lost_connections, clock.now());
         state.budget.limits.ordered = facts.keys.is_left_to_consumer;
-        Arc::new_cyclic(|this| Self {
+        let shared = Arc::new_cyclic(|this| Self {
+            watched: watch::Sender::new(Self::first_state(Weak::clone(this), capabilities)),
+            drops: Drops::new(driver.queue_name(), Arc::clone(&clock)),
+            wrapper_warnings: WarningLimit::default(),
             capabilities,
             lease: LeaseLength::new(capabilities.lease),
             state: Mutex::new(state),
@@ -125,16 +124,38 @@ impl<D: Driver> Shared<D> {
             closing: CancellationToken::new(),
             runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
-            blockage: watch::Sender::default(),
             closed: OnceCell::new(),
-            streams: Streams::default(),
-            keys: KeySignals::default(),
-            wrapper: Wrapper::default(),
-            read_stats: OnceLock::new(),
-            group: OnceLock::new(),
-            discards_dead_letters: AtomicBool::new(false),
             this: Weak::clone(this),
-        })
+        });
+        shared.with(|state| shared.publish(state));
+        shared
+    }
+
+    fn first_state(this: Weak<Self>, capabilities: Capabilities) -> SourceState {
+        let destination = move |message: &Message| {
+            this.upgrade().map_or(Destination::Unknown, |this| this.dead_letter_destination(message))
+        };
+        SourceState { dead_letter_destination: Arc::new(destination), ..SourceState::new(capabilities) }
+    }
+
+    /// Brings the watched state up to date. Call this after each fetch, look and sweep, and after new limits.
+    pub(super) fn publish(&self, state: &State<D::Token>) {
+        let (facts, lease) = (self.driver.facts(), self.lease.get());
+        self.watched.send_if_modified(|watched| {
+            let before = (watched.capabilities.lease, watched.are_keys_blocking);
+            watched.capabilities.lease = lease;
+            watched.keys = facts.keys;
+            watched.are_keys_blocking = state.keys.are_blocking;
+            watched.has_single_consumer = facts.has_single_consumer;
+            watched.retry_limits = facts.retry_limits;
+            watched.prefetch = state.budget.limits;
+            watched.holds_retries = state.delayed.held_bytes() > 0;
+            before != (lease, state.keys.are_blocking)
+        });
+    }
+
+    pub(super) fn dead_letter_destination(&self, message: &Message) -> Destination {
+        if self.discards() { Destination::Discarded } else { self.driver.dead_letter_destination(message) }
     }
 
     /// Runs `work` on the locked state. Then polls each task that it added, and spawns those that have to wait.
@@ -169,7 +190,7 @@ impl<D: Driver> Shared<D> {
 
     /// Returns true if the options of the source ask to delete dead letters.
     pub(super) fn discards(&self) -> bool {
-        self.discards_dead_letters.load(Ordering::Relaxed)
+        self.watched.borrow().discards_dead_letters
     }
 
     /// Returns the runtime of the first `receive`. Later callers may use another one, which can end earlier, or none.

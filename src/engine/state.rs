@@ -29,6 +29,8 @@ pub(super) struct Pending {
 /// The state of a source. Each unsettled delivery is in `buffer`, in `batches` or in `delayed`.
 pub(super) struct State<T> {
     pub(super) phase: Phase,
+    /// The number of releases that have not ended.
+    pub(super) releases: usize,
     pub(super) receivers: Receivers,
     pub(super) pace: Pace,
     /// `None` if a requeue costs no attempt.
@@ -108,6 +110,7 @@ impl<T> State<T> {
     ) -> Self {
         Self {
             phase: Phase::Open,
+            releases: 0,
             receivers: Receivers { count: 0, wanted: 0, left_at: now, have_overlapped: false },
             pace: Pace::new(prefetch_time, now),
             allowance,

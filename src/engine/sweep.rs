@@ -59,6 +59,7 @@ impl<D: Driver> Shared<D> {
         // A longer lease does not bring back a delivery whose lease has ended.
         state.buffer.forget_lost(self.ownership());
         self.lease.set(length);
+        self.publish(state);
         tracing::info!(
             target: LOG, queue = self.driver.queue_name(), lease = ?length,
             "the lease duration has changed"
@@ -131,6 +132,7 @@ impl<D: Driver> Shared<D> {
         if self.next_look(state).is_some_and(is_over) {
             self.start_look(state);
         }
+        self.publish(state);
         let times = [
             state.delayed.next_end(),
             state.recovery.paused_until,

@@ -70,22 +70,15 @@ impl Losses {
     }
 }
 
-/// Returns the dead letter for a message that must not be handled again. Without `limits_deliveries`, only an operator
-/// decides that.
+/// Returns the dead letter for a message that has had too many deliveries without a settlement.
 #[inline]
 pub(crate) fn dead_letter(
     message: &Message,
     losses: Losses,
     broker: Capabilities,
-    limits_deliveries: bool,
     max_deliveries: u32,
 ) -> Option<Nack> {
-    if Suspicion::of(message, losses, broker).is_some() && is_named_by_operator(message) {
-        let detail = format!("its id is listed in `{POISON_IDS}`");
-        return Some(Nack::dead_letter(Cause::new("poison_message").with_detail(detail)));
-    }
-    let detail =
-        too_many_deliveries(message, losses, broker, max_deliveries).filter(|_| limits_deliveries)?;
+    let detail = too_many_deliveries(message, losses, broker, max_deliveries)?;
     Some(Nack::dead_letter(Cause::new("too_many_deliveries").with_detail(detail)))
 }
 
@@ -113,31 +106,53 @@ fn too_many_deliveries(
     }
 }
 
-/// Turns a retry or a postponement into a dead letter if an operator has named the message. No tool can reach a retry that waits
-/// in the process. The message has had its call, so it can be redriven after a fix even if the variable is still set.
-pub(crate) fn end_if_named(nack: Nack, message: &Message) -> Nack {
-    match nack {
-        Nack::Retry { cause, .. } | Nack::RequeueAfter { cause, .. } if is_named_by_operator(message) => {
-            let detail = format!("its id is listed in `{POISON_IDS}`; last error: {cause}");
+/// The messages that an operator has named.
+pub(crate) struct PoisonIds(Option<String>);
+
+impl PoisonIds {
+    pub(crate) fn from_environment() -> Self {
+        Self(env::var(POISON_IDS).ok().map(|ids| format!(",{ids},")))
+    }
+
+    fn contains(&self, message: &Message) -> bool {
+        // An id can have commas, too.
+        self.0.as_ref().is_some_and(|ids| ids.contains(&format!(",{},", message.stable_id())))
+    }
+
+    /// Returns the dead letter for a named suspect, which gets no further call.
+    #[inline]
+    pub(crate) fn end_suspect(
+        &self,
+        message: &Message,
+        losses: Losses,
+        broker: Capabilities,
+    ) -> Option<Nack> {
+        (self.contains(message) && Suspicion::of(message, losses, broker).is_some()).then(|| {
+            let detail = format!("its id is listed in `{POISON_IDS}`");
             Nack::dead_letter(Cause::new("poison_message").with_detail(detail))
+        })
+    }
+
+    /// Turns the retry or the postponement of a named message into a dead letter. No tool can reach a retry that waits in the
+    /// process. The message has had its call, so it can be redriven after a fix even if the variable is still set.
+    pub(crate) fn end_if_named(&self, nack: Nack, message: &Message) -> Nack {
+        match nack {
+            Nack::Retry { cause, .. } | Nack::RequeueAfter { cause, .. } if self.contains(message) => {
+                let detail = format!("its id is listed in `{POISON_IDS}`; last error: {cause}");
+                Nack::dead_letter(Cause::new("poison_message").with_detail(detail))
+            }
+            other => other,
         }
-        other => other,
     }
 }
 
-/// Returns the advice that leads to [`end_if_named`].
+/// Returns the advice that leads to [`PoisonIds::end_if_named`].
 pub(crate) fn removal_advice(message: &Message) -> String {
     format!(
         "fix that error or, if the message can never succeed, dead-letter it: restart the service with the \
          environment variable `{POISON_IDS}` set to {:?}",
         message.stable_id()
     )
-}
-
-#[cold]
-fn is_named_by_operator(message: &Message) -> bool {
-    // An id can have commas, too.
-    env::var(POISON_IDS).is_ok_and(|ids| format!(",{ids},").contains(&format!(",{},", message.stable_id())))
 }
 
 /// Names a message that is about to run, if it is a suspect for which no time of isolation is left.

@@ -19,10 +19,10 @@ use self::attempts::AttemptCheck;
 use self::completion::Settlements;
 use self::failures::Failures;
 use self::receives::Receives;
-use super::defaults::{Method, relies_on_defaults};
-use super::{Delivery, DropGuard, Health, MessageSource, Nack, Prefetch, Receipt, innermost};
+use super::{Delivery, DropGuard, Health, MessageSource, Nack, Prefetch, Receipt, engine_state, innermost};
 use crate::clock::{Clock, within};
 use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
 
 const LOG: &str = "windlass::source";
 
@@ -32,7 +32,7 @@ const SETTLING_LIMIT: Duration = Duration::from_secs(3);
 
 /// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
 pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
-    if source.internals().is_some() {
+    if source.watched_state().is_some() {
         return source;
     }
     Custom::new(source)
@@ -42,7 +42,7 @@ pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
 pub(crate) fn adapt_for_stream(
     source: Arc<dyn MessageSource>,
 ) -> (Arc<dyn MessageSource>, Option<ReceiveGuard>) {
-    if source.internals().is_some() {
+    if source.watched_state().is_some() {
         return (source, None);
     }
     let custom = Custom::new(source);
@@ -61,34 +61,26 @@ impl Drop for ReceiveGuard {
 struct Custom {
     source: Arc<dyn MessageSource>,
     clock: Arc<dyn Clock>,
-    lacks_release: bool,
     /// `None` around an engine, which itself requeues the message of a dropped `receive`.
     receives: Option<Arc<Receives>>,
     settlements: Settlements,
     failures: Failures,
     attempts: Mutex<AttemptCheck>,
-    /// True once a delivery has shown it.
-    wraps_engine: AtomicBool,
+    /// True if its reader keeps an order.
+    is_ordered: AtomicBool,
     wrapper_warning: Once,
-    partition_warning: Once,
 }
 
 impl Custom {
     fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
-        let engine = innermost(&*source).internals();
-        if let Some(engine) = &engine {
-            engine.is_wrapped.store(true, Relaxed);
-        }
         Arc::new(Self {
-            lacks_release: relies_on_defaults(&*source) && Method::Release.is_default(|| source.release()),
             clock: source.clock(),
-            receives: engine.is_none().then(|| Receives::new(Arc::clone(&source))),
+            receives: engine_state(&*source).is_none().then(|| Receives::new(Arc::clone(&source))),
             settlements: Settlements::new(&*source),
             failures: Failures::new(&*source),
             attempts: Mutex::default(),
-            wraps_engine: AtomicBool::new(false),
+            is_ordered: AtomicBool::new(false),
             wrapper_warning: Once::new(),
-            partition_warning: Once::new(),
             source,
         })
     }
@@ -101,15 +93,16 @@ impl Custom {
         if message.received_at() == UNIX_EPOCH {
             message = message.with_received_at(self.clock.wall());
         }
-        if receipt.is_from_engine() {
-            if !self.wraps_engine.swap(true, Relaxed) {
-                self.check_wrapper(
-                    "capabilities",
-                    Method::Capabilities.is_default(|| self.source.capabilities()),
-                );
-                self.check_wrapper("release", self.lacks_release);
-            }
-        } else if self.attempts().note_delivery(&message, &receipt, self.clock.now()) {
+        // An engine counts the attempts by itself.
+        if self.receives.is_some() {
+            self.check_wrapper(&receipt);
+            self.check_attempt(&message, &receipt);
+        }
+        Ok(Delivery { message: message.seeded_by(&*self.clock), receipt })
+    }
+
+    fn check_attempt(&self, message: &Message, receipt: &Receipt) {
+        if self.attempts().note_delivery(message, receipt, self.clock.now()) {
             tracing::warn!(
                 target: LOG, queue = self.queue_name(), id = message.id(), attempt = message.attempt(),
                 "the source does not increase the attempt number on a retry, so a failing message is never \
@@ -117,26 +110,32 @@ impl Custom {
                  `receive`"
             );
         }
-        Ok(Delivery { message: message.seeded_by(&*self.clock), receipt })
     }
 
     /// Returns true if the inner source is an engine that does not know this receipt, and so cannot renew its lease.
     fn is_foreign(&self, receipt: &Receipt) -> bool {
         let inner = innermost(&*self.source);
-        inner.internals().is_some() && !inner.set_in_use(receipt, true)
+        inner.watched_state().is_some() && !inner.set_in_use(receipt, true)
     }
 
-    /// Warns once if a wrapper has the default of a method that its inner source needs.
-    fn check_wrapper(&self, method: &str, is_default: bool) {
-        if is_default && self.wraps_engine.load(Relaxed) {
-            self.wrapper_warning.call_once(|| tracing::warn!(
+    /// Warns once if a receipt shows that a wrapper without `inner_source` keeps something from its engine.
+    fn check_wrapper(&self, receipt: &Receipt) {
+        let issuer = receipt.issuer();
+        let mistake = if issuer.has_capabilities && self.source.capabilities().are_default() {
+            "`capabilities`, so leases may expire during a handler call, and attempts may be miscounted"
+        } else if issuer.may_reorder && self.is_ordered.load(Relaxed) {
+            "`set_prefetch`, so messages with the same key can be reordered"
+        } else {
+            return;
+        };
+        self.wrapper_warning.call_once(|| {
+            tracing::warn!(
                 target: LOG, queue = self.queue_name(),
-                "a source wrapper does not forward `{}`, so leases may expire during a handler call, and a \
-                 shutdown may leave messages in flight; implement `MessageSource::inner_source` (see \
+                "a source wrapper does not forward {}; implement `MessageSource::inner_source` (see \
                  `docs/writing_a_source.md`)",
-                Escaped(method)
-            ));
-        }
+                Escaped(mistake)
+            )
+        });
     }
 
     /// Begins to end the calls of `receive` that nobody awaits, and to requeue their messages. That counts as a settlement.
@@ -157,7 +156,8 @@ impl Custom {
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
         "a source wrapper that creates its own receipts must not implement `inner_source`; remove \
-         `inner_source`, and forward `capabilities`, `extend`, `release`, `close` and `clock` to the wrapped source",
+         `inner_source`, and forward `capabilities`, `extend`, `set_prefetch`, `release`, `close` and `clock` to the \
+         wrapped source",
     )
 }
 
@@ -173,9 +173,10 @@ impl MessageSource for Custom {
         }
     }
 
-    /// A source without `release` has no buffer, so it stays within any limits.
-    fn set_prefetch(&self, limits: Prefetch) -> bool {
-        self.source.set_prefetch(limits) || self.lacks_release
+    fn set_prefetch(&self, mut limits: Prefetch) -> bool {
+        limits.reader.is_behind_wrapper = self.receives.is_none();
+        self.is_ordered.store(limits.ordered, Relaxed);
+        self.source.set_prefetch(limits)
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
@@ -213,25 +214,6 @@ impl MessageSource for Custom {
         self.settlements.complete_one(self.source.nack(receipt, nack))
     }
 
-    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
-        let (extended, is_default) = Method::Extend.observe(|| self.source.extend(receipt));
-        self.check_wrapper("extend", is_default);
-        extended
-    }
-
-    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
-        let (may_use, is_default) = Method::SetInUse.observe(|| self.source.set_in_use(receipt, in_use));
-        if is_default && self.capabilities().partitioned {
-            self.partition_warning.call_once(|| tracing::warn!(
-                target: LOG, queue = self.queue_name(),
-                "two consumers may handle the same message during a rebalance, because your custom source does \
-                 not implement `set_in_use`; implement that method or, if the source wraps another one, \
-                 `inner_source` (see `docs/writing_a_source.md`)"
-            ));
-        }
-        may_use
-    }
-
     fn release(&self) -> BoxFuture<'_, Result<()>> {
         if self.receives.is_some() { self.release_with(Vec::new()) } else { self.source.release() }
     }
@@ -251,9 +233,7 @@ impl MessageSource for Custom {
             self.end_receives();
             // A settlement that takes longer goes on, and reports its own result.
             within(&*self.clock, SETTLING_LIMIT, self.settlements.until_ended()).await;
-            let (closed, is_default) = Method::Close.observe(|| self.source.close());
-            self.check_wrapper("close", is_default);
-            closed.await
+            self.source.close().await
         })
     }
 }

@@ -13,8 +13,9 @@ use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use slab::Slab;
+use tokio::sync::watch;
 
-use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, innermost};
+use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, engine_state};
 use crate::clock::{Clock, Sleep, after};
 use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
 use crate::warnings::{WarningLimit, limited_warn};
@@ -111,7 +112,7 @@ pub(crate) struct Keeper {
 /// Follows each delivery.
 impl Keeper {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
-        let changes = innermost(&*source).internals().map(|source| source.lease_changes.subscribe());
+        let changes = engine_state(&*source).map(watch::Sender::subscribe);
         let changes = stream::unfold(changes, |mut changes| async {
             changes.as_mut()?.changed().await.ok()?;
             Some(((), changes))
@@ -152,9 +153,11 @@ impl Keeper {
         Some(self.entries.remove(id.slot).receipt)
     }
 
-    /// Returns the receipt if there is exactly one delivery.
-    pub(crate) fn only_receipt(&self) -> Option<&Receipt> {
-        self.entries.iter().next().filter(|_| self.entries.len() == 1).map(|(_, entry)| &entry.receipt)
+    /// Ends the keeping of all deliveries. Returns their receipts, oldest first.
+    pub(crate) fn remove_all(&mut self) -> Vec<Receipt> {
+        let mut receipts = Vec::from_iter(self.entries.drain().map(|entry| entry.receipt));
+        receipts.sort_by_key(Receipt::number);
+        receipts
     }
 
     /// Parks the new deliveries that have not started.

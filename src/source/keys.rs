@@ -3,8 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use tokio::sync::watch;
-
 /// The keys of a queue, as the last fetch has found them. A driver reports them in its [facts](crate::engine::SourceFacts).
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
@@ -51,13 +49,4 @@ impl LastKeyFacts {
         self.max_per_key.store(facts.max_per_key.unwrap_or(0), Relaxed);
         self.has_waiting.store(facts.has_waiting, Relaxed);
     }
-}
-
-/// The signals about keys between an engine and its users.
-#[derive(Default)]
-pub(crate) struct KeySignals {
-    /// True if a consumer or a stream orders the messages by their own keys.
-    pub(crate) is_ordered_by_key: AtomicBool,
-    /// True while the broker has only messages that wait for their keys.
-    pub(crate) are_blocking: watch::Sender<bool>,
 }

@@ -1,7 +1,5 @@
 //! The options of a source: how it reads its queue, and what becomes of its dead letters.
 
-use std::panic::AssertUnwindSafe;
-
 use crate::broker::Broker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
@@ -44,15 +42,9 @@ pub struct SourceOptions {
     pub(crate) dead_letter_broker: Option<OtherBroker>,
 }
 
-/// A broker that is equal only to its own clones. Options were released as unwind safe.
-#[derive(Debug)]
-pub(crate) struct OtherBroker(AssertUnwindSafe<Broker>);
-
-impl Clone for OtherBroker {
-    fn clone(&self) -> Self {
-        Self(AssertUnwindSafe(Broker::clone(&self.0)))
-    }
-}
+/// A broker that is equal only to its own clones.
+#[derive(Debug, Clone)]
+pub(crate) struct OtherBroker(Broker);
 
 impl PartialEq for OtherBroker {
     fn eq(&self, other: &Self) -> bool {
@@ -108,12 +100,12 @@ impl SourceOptions {
     /// ```
     #[must_use]
     pub fn with_dead_letter_broker(mut self, broker: &Broker) -> Self {
-        self.dead_letter_broker = Some(OtherBroker(AssertUnwindSafe(broker.clone())));
+        self.dead_letter_broker = Some(OtherBroker(broker.clone()));
         self
     }
 
     pub(crate) fn dead_letter_broker(&self) -> Option<&Broker> {
-        self.dead_letter_broker.as_ref().map(|other| &other.0.0)
+        self.dead_letter_broker.as_ref().map(|other| &other.0)
     }
 
     /// Sets [`native_dead_letters`](Self::native_dead_letters).

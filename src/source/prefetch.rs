@@ -26,6 +26,22 @@ pub struct Prefetch {
     /// The whole prefetch of a keyed queue with a single active consumer, if the program has chosen it. Unlike `messages`, it
     /// depends on no other setting and on no measurement.
     pub(crate) of_single_consumer: Option<usize>,
+    pub(crate) reader: Reader,
+}
+
+/// The consumer or the stream that has set the limits. The default stands for a tool, or for plain calls of `receive`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Reader {
+    /// True for a stream, whose loop takes the place of the workers.
+    pub(crate) is_loop: bool,
+    /// True if it needs the number of [crashes](super::crashes). The source may then replace a message with a copy, to count
+    /// them.
+    pub(crate) counts_crashes: bool,
+    /// True if it orders the messages by their own keys, as with `ordered_by_key`. That order applies only while the broker
+    /// keeps none.
+    pub(crate) is_ordered_by_key: bool,
+    /// True if it receives through a wrapper. Each receipt then gets a [`DropGuard`](super::DropGuard).
+    pub(crate) is_behind_wrapper: bool,
 }
 
 /// The prefetch in two parts: a pool that any partition may fill, and a reserve of which each has an equal share.
@@ -76,6 +92,7 @@ impl Default for Prefetch {
             ordered: false,
             partitions: None,
             of_single_consumer: None,
+            reader: Reader::default(),
         }
     }
 }

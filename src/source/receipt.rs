@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::iter::successors;
-use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::error::{Error, ErrorKind, Result};
@@ -29,14 +28,22 @@ pub struct Receipt {
     number: u64,
     /// The number of retries that a consumer ran during this delivery. The broker has not counted them.
     retries: u32,
-    is_from_engine: bool,
+    issuer: Issuer,
     /// The newest token. A list costs only a pointer in the receipts of an engine, which have none.
     token: Option<Box<Token>>,
 }
 
+/// The facts about the engine behind a receipt that a wrapper must not hide.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Issuer {
+    /// True if it has other capabilities than the default ones, such as a lease.
+    pub(crate) has_capabilities: bool,
+    /// True if it may requeue its prefetched messages out of order.
+    pub(crate) may_reorder: bool,
+}
+
 struct Token {
-    /// Receipts were released as unwind safe.
-    value: AssertUnwindSafe<Box<dyn Any + Send + Sync>>,
+    value: Box<dyn Any + Send + Sync>,
     older: Option<Box<Token>>,
 }
 
@@ -45,14 +52,18 @@ impl Receipt {
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { number: NEXT.fetch_add(1, Relaxed), retries: 0, is_from_engine: false, token: None }
+        Self::numbered(NEXT.fetch_add(1, Relaxed))
+    }
+
+    /// Returns a receipt for the delivery with this number.
+    pub(crate) fn numbered(number: u64) -> Self {
+        Self { number, retries: 0, issuer: Issuer::default(), token: None }
     }
 
     /// Adds a value that settling will need. A wrapper can add its own, with another type, to the receipt of its inner source.
     #[must_use]
     pub fn with_token(mut self, token: impl Any + Send + Sync) -> Self {
-        self.token =
-            Some(Box::new(Token { value: AssertUnwindSafe(Box::new(token)), older: self.token.take() }));
+        self.token = Some(Box::new(Token { value: Box::new(token), older: self.token.take() }));
         self
     }
 
@@ -67,7 +78,7 @@ impl Receipt {
 
     pub(super) fn find_token<T: Any>(&self) -> Option<&T> {
         let mut tokens = successors(self.token.as_deref(), |token| token.older.as_deref());
-        tokens.find_map(|token| token.value.0.downcast_ref())
+        tokens.find_map(|token| token.value.downcast_ref())
     }
 
     /// Like [`token`](Self::token), but uses the receipt up.
@@ -78,7 +89,7 @@ impl Receipt {
     pub fn into_token<T: Any>(self) -> Result<T> {
         let mut next = self.token;
         while let Some(token) = next {
-            match token.value.0.downcast() {
+            match token.value.downcast() {
                 Ok(value) => return Ok(*value),
                 Err(_) => next = token.older,
             }
@@ -86,8 +97,8 @@ impl Receipt {
         Err(missing_token::<T>())
     }
 
-    pub(crate) fn of_engine() -> Self {
-        Self { is_from_engine: true, ..Self::new() }
+    pub(crate) fn set_issuer(&mut self, issuer: Issuer) {
+        self.issuer = issuer;
     }
 
     /// Returns a second receipt for this delivery, without tokens. An engine accepts the one that is settled first.
@@ -95,10 +106,9 @@ impl Receipt {
         Self { token: None, ..*self }
     }
 
-    /// Returns true if an engine has issued this receipt, or the one that is its token.
-    pub(super) fn is_from_engine(&self) -> bool {
-        let inner = self.token.as_ref().and_then(|token| token.value.0.downcast_ref::<Self>());
-        self.is_from_engine || inner.is_some_and(Self::is_from_engine)
+    /// Returns the issuer of this receipt, or of the one that is its token.
+    pub(super) fn issuer(&self) -> Issuer {
+        self.find_token().map_or(self.issuer, Self::issuer)
     }
 
     #[cfg(feature = "conformance")]

@@ -182,30 +182,30 @@ async fn a_queue_with_an_order_keeps_it_and_the_log_names_the_message() {
 }
 
 #[tokio::test]
-async fn a_running_loop_requeues_a_returned_message_at_once() {
-    let bench = bench(1);
-    drop(bench.queue.source().deliveries().next().await);
-    bench.clock.until_idle().await;
-
-    let mut deliveries = bench.queue.source().deliveries();
-    let returned = deliveries.try_next().await.unwrap();
-    // The loop already waits for the next message when another task drops this one.
-    let next = tokio::spawn(async move { deliveries.try_next().await.unwrap().unwrap().ack().await });
-    bench.clock.until_idle().await;
-    drop(returned);
-    bench.clock.until_idle().await;
-    assert!(next.is_finished());
-    assert_eq!(bench.queue.acked(), 1);
-}
-
-#[tokio::test]
-async fn a_loop_that_neither_goes_on_nor_ends_does_not_keep_a_dropped_message() {
+async fn a_running_loop_postpones_a_message_that_an_earlier_one_has_dropped() {
     let bench = bench(1);
     drop(bench.queue.source().deliveries().next().await);
     bench.clock.until_idle().await;
 
     let mut deliveries = bench.queue.source().deliveries();
     drop(deliveries.next().await);
+    let next = tokio::spawn(async move { deliveries.try_next().await.unwrap().unwrap().ack().await });
+    bench.clock.advance(secs(29)).await;
+    assert!(!next.is_finished());
     bench.clock.advance(secs(1)).await;
-    assert_eq!(bench.queue.history().to_string(), "m-0 attempt 1: requeue (dropped)\n".repeat(2));
+    assert_eq!(bench.queue.acked(), 1);
+}
+
+#[tokio::test]
+async fn a_loop_that_drops_whole_batches_does_not_circle() {
+    let bench = bench(5);
+    let (count, counted) = tokio::sync::watch::channel(0);
+    let batches = bench.queue.source().deliveries().ready_chunks(5);
+    let _task = tokio::spawn(batches.for_each(move |batch| {
+        count.send_modify(|count| *count += batch.len());
+        std::future::ready(())
+    }));
+    bench.clock.advance(secs(29)).await;
+    assert_eq!(bench.queue.stats().delayed, Some(5));
+    assert!(*counted.borrow() <= 40, "{}", bench.queue.history());
 }

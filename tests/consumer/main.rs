@@ -33,7 +33,6 @@ mod ordered_queues;
 mod ordered_streams;
 mod outages;
 mod outbox;
-mod overtaking;
 mod panics;
 mod payloads;
 mod policies;

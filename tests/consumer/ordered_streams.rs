@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio_util::task::AbortOnDropHandle;
 use windlass::MessageSource;
+use windlass::clock::Clock;
 use windlass::consumer::RetryPolicy;
 use windlass::deliveries::{Deliveries, StreamDelivery};
 use windlass::source::{DeadLetter, Nack, Prefetch};
@@ -48,13 +49,13 @@ pub(crate) fn run_loop(
     )
 }
 
-/// Returns the next delivery, if one arrives without a wait.
+/// Returns the next delivery, if one arrives within the pause of a requeue in place.
 async fn next(work: &Workload, deliveries: &mut Deliveries) -> Option<StreamDelivery> {
     let mut next = deliveries.try_next();
     if let Some(delivery) = (&mut next).now_or_never() {
         return delivery.unwrap();
     }
-    work.clock.until_idle().await;
+    work.clock.advance(secs(1) / 10).await;
     next.now_or_never()?.unwrap()
 }
 
@@ -177,6 +178,31 @@ async fn a_key_that_fills_the_prefetch_is_named_and_closing_returns_its_messages
     work.clock.advance(secs(1)).await;
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), windlass::ErrorKind::Closed);
     assert_eq!(work.queue.stats().ready, 31);
+}
+
+#[tokio::test]
+async fn a_loop_that_takes_long_for_a_delivery_is_not_stalled() {
+    for like in BROKERS {
+        let work = keyed(like).await;
+        work.publish_with_key("a", 3);
+        let clock = work.clock.clone();
+        let handle = move |delivery: StreamDelivery| clock.sleep(4 * MINUTE).then(|()| delivery.ack());
+        let _task = tokio::spawn(work.queue.source().deliveries().try_for_each_concurrent(4, handle));
+        work.clock.advance(12 * MINUTE).await;
+        assert_eq!((work.queue.acked(), work.warnings()), (3, Vec::new()), "{like}");
+    }
+}
+
+#[tokio::test]
+async fn a_loop_whose_work_always_fails_is_stalled_until_it_succeeds() {
+    let work = Workload::like("postgres");
+    work.publish(10);
+    let policy = RetryPolicy::delays([secs(10); 9]);
+    let (_calls, _task) = run_loop(work.queue.source(), 1, policy, |_, attempt| attempt < 9);
+    work.clock.advance(MINUTE).await;
+    assert_eq!(work.warnings_with(r#"reason="suspected_outage""#).len(), 1, "{:#?}", work.warnings());
+    work.clock.advance(MINUTE).await;
+    assert_eq!((work.queue.acked(), work.logs.count("the delivery stream is no longer stalled")), (10, 1));
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use windlass::outbox::{self, Destination, Outbox};
 use windlass::source::DeadLetter;
 use windlass::{ConsumerHandle, Error, ErrorKind, Message, Queue};
 
-use crate::bench::secs;
 use crate::support::{Logs, log_to, receive, until};
 
 const OUTBOX: Outbox = Outbox::new("outbox");
@@ -114,33 +113,6 @@ async fn many_messages_for_a_missing_queue_do_not_slow_down_the_others() {
         relay.store("letters", "letter");
         relay.clock.until_idle().await;
         assert_eq!(bodies(&letters), ["letter"]);
-    }
-}
-
-#[tokio::test]
-async fn a_relay_warns_about_the_order_only_if_a_message_with_a_key_has_returned() {
-    let logs = Logs::default();
-    let (_guard, database, remote) = (log_to(logs.clone()), MemoryBroker::new(), MemoryBroker::new());
-    let (stored, _parcels) = (database.queue("outbox"), remote.queue("parcels"));
-    stored.set_lease(secs(30));
-    let (plain, keyed) = (Destination::queue("parcels"), Destination::queue("parcels").ordered_by(7));
-    for (destination, acked, warnings) in [(plain, 20, 0), (keyed, 40, 1)] {
-        (0..20)
-            .for_each(|_| stored.publish(OUTBOX.row(destination.clone(), "lamp").unwrap().message().clone()));
-        let crashed = stored.source();
-        let _held = receive(&crashed).await;
-        stored.cut_connections();
-        crashed.close().await.unwrap();
-        let before = logs.count("WARN");
-        let relay = outbox::relay(stored.source(), remote.broker()).start().unwrap();
-        stored.until(|stored| stored.acked() == acked).await.unwrap();
-        relay.stop().await;
-        assert_eq!(
-            (logs.count("WARN") - before, logs.count("use a keyed queue")),
-            (warnings, warnings),
-            "{}",
-            logs.text()
-        );
     }
 }
 

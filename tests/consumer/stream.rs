@@ -81,20 +81,24 @@ async fn times_of_deliveries(bench: &Bench, nack: Option<Nack>) -> Vec<u64> {
 async fn a_message_that_is_dropped_again_and_again_waits_longer_each_time() {
     let (bench, logs) = (bench(1), Logs::default());
     let _guard = log_to(logs.clone());
-    assert_eq!(times_of_deliveries(&bench, None).await, [0, 0, 1, 3, 7, 15, 31, 63, 123, 183]);
-    assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
+    assert_eq!(times_of_deliveries(&bench, None).await, [0, 0, 30, 90, 210]);
+    assert_eq!(logs.count("WARN message=a message is being postponed"), 4, "{}", logs.text());
 }
 
 #[tokio::test]
 async fn endless_nacks_without_a_delay_get_a_warning_and_slow_down() {
     let at_once =
         [Nack::requeue_now("down"), Nack::retry_after(secs(0), "down"), Nack::requeue_after(secs(0), "down")];
-    for nack in at_once.into_iter().chain([Nack::retry("down")]) {
+    for (nack, is_requeued) in
+        at_once.map(|nack| (nack, true)).into_iter().chain([(Nack::retry("down"), false)])
+    {
         let (bench, logs) = (bench(1), Logs::default());
         let _guard = log_to(logs.clone());
         let times = times_of_deliveries(&bench, Some(nack)).await;
         assert!(times[10] == 0 && times.partition_point(|second| *second < 10) < 30, "{times:?}");
-        assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
+        let warnings = logs.count("WARN");
+        assert!((1..=5).contains(&warnings), "{}", logs.text());
+        assert_eq!(logs.count("the delivery stream is stalled"), usize::from(is_requeued), "{}", logs.text());
     }
 }
 

@@ -160,5 +160,6 @@ async fn a_receive_that_keeps_failing_is_spaced_out_and_logged() {
     let _loop = tokio::spawn(source.clone().deliveries().count());
     clock.advance(60 * SECOND).await;
     assert_eq!(source.receives.load(SeqCst), 17);
-    assert_eq!(logs.count("load the key"), 5, "{}", logs.text());
+    assert_eq!(logs.count("WARN message=the source could not receive"), 5, "{}", logs.text());
+    assert_eq!(logs.count("the delivery stream is stalled"), 1, "{}", logs.text());
 }

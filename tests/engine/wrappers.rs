@@ -8,12 +8,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use windlass::clock::ControlledClock;
 use windlass::codec::Raw;
-use windlass::engine::Engine;
 use windlass::memory::{MemoryBroker, MemoryQueue};
-use windlass::source::{Capabilities, Delivery, Health, Nack, Receipt};
+use windlass::source::{Capabilities, Delivery, Health, Nack, Prefetch, Receipt};
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer, Result};
 
-use crate::hooked::hooked;
 use crate::support::{Logs, log_to, receive};
 
 fn backlog(messages: usize) -> (ControlledClock, MemoryQueue) {
@@ -23,7 +21,7 @@ fn backlog(messages: usize) -> (ControlledClock, MemoryQueue) {
     (clock, queue)
 }
 
-/// A source of a user, with only the methods that 0.1.0 required.
+/// A source of a user, which forwards by hand, and has neither `clock` nor `set_prefetch`.
 struct Wrapper(Arc<dyn MessageSource>);
 
 impl MessageSource for Wrapper {
@@ -64,11 +62,32 @@ impl MessageSource for Wrapper {
     }
 }
 
+/// A wrapper that cannot keep to the limits.
+struct Unlimited(Arc<dyn MessageSource>);
+
+impl MessageSource for Unlimited {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        Some(&*self.0)
+    }
+    fn set_prefetch(&self, _: Prefetch) -> bool {
+        false
+    }
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        self.0.receive()
+    }
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.0.ack(receipt)
+    }
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.0.nack(receipt, nack)
+    }
+}
+
 #[tokio::test]
 async fn a_consumer_does_not_read_ahead_on_a_source_that_ignores_the_limits() {
     let (clock, queue) = backlog(100);
     let hang = |_: Bytes, _: Context| std::future::pending::<Result<(), HandlerError>>();
-    let consumer = QueueConsumer::with_codec(Arc::new(Wrapper(queue.source())), Raw, hang);
+    let consumer = QueueConsumer::with_codec(Arc::new(Unlimited(queue.source())), Raw, hang);
     let consumer = consumer.max_concurrent(4).max_per_key(1, |_| Some("busy")).start().unwrap();
     clock.until_idle().await;
     assert_eq!(consumer.in_flight(), 4);
@@ -77,33 +96,18 @@ async fn a_consumer_does_not_read_ahead_on_a_source_that_ignores_the_limits() {
 }
 
 #[tokio::test]
-async fn a_consumer_warns_about_each_default_of_a_wrapper_that_matters_to_it() {
-    for (is_wrapped, has_keys, is_partitioned) in
-        (0..8).map(|case| (case & 1 > 0, case & 2 > 0, case & 4 > 0))
-    {
+async fn a_consumer_with_keys_warns_about_a_wrapper_that_keeps_their_order_from_its_source() {
+    for (is_wrapped, has_keys) in [(false, true), (true, false), (true, true)] {
         let logs = Logs::default();
         let _guard = log_to(logs.clone());
-        let (clock, queue) = backlog(100);
-        let mut driver = hooked(&queue);
-        driver.capabilities.partitioned = is_partitioned;
-        let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
-        let source = if is_wrapped { Arc::new(Wrapper(source)) } else { source };
-        let succeed = async |_: Bytes, _: Context| {
-            tokio::task::yield_now().await;
-            tokio::task::yield_now().await;
-            Ok::<_, HandlerError>(())
-        };
+        let (_clock, queue) = backlog(100);
+        let source = if is_wrapped { Arc::new(Wrapper(queue.source())) } else { queue.source() };
+        let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
         let consumer = QueueConsumer::with_codec(source, Raw, succeed).max_concurrent(4);
         let _consumer =
             if has_keys { consumer.ordered_by(|_| Some("key")) } else { consumer }.start().unwrap();
         queue.until(|queue| queue.acked() == 100).await.unwrap();
-        let warnings =
-            ["not implement `set_prefetch`", "not implement `set_in_use`"].map(|text| logs.count(text));
-        // Without keys, no message waits.
-        assert_eq!(
-            warnings,
-            [has_keys, has_keys && is_partitioned].map(|matters| usize::from(matters && is_wrapped))
-        );
+        assert_eq!(logs.count("does not forward `set_prefetch`"), usize::from(has_keys && is_wrapped));
     }
 }
 
@@ -185,6 +189,7 @@ async fn only_a_wrapper_that_neither_shows_its_source_nor_forwards_gets_a_warnin
         let logs = Logs::default();
         let _guard = log_to(logs.clone());
         let (_clock, queue) = backlog(3);
+        queue.set_lease(Duration::from_secs(30));
         let source: Arc<dyn MessageSource> =
             if forwards { Arc::new(Wrapper(queue.source())) } else { Counting::new(&queue, false) };
         let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use crate::consumer::failing_key::FailingKey;
 use crate::consumer::in_flight::{InFlight, Place};
-use crate::consumer::streak::Streak;
+use crate::consumer::stall::{FailingKey, Streak};
 use crate::source::Nack;
 use crate::source::crashes::Suspicion;
 
@@ -218,11 +217,11 @@ impl Backlog {
     /// Records that a message has failed or is postponed, and keeps its key.
     pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, nack: &Nack, now: Instant) {
         let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) else { return };
-        let failure = in_flight.decision.failure.as_deref();
+        let failure = in_flight.verdict.failure.as_deref();
         let earlier = line.failing.as_deref();
         let since = failure.map_or(now, |failure| failure.began(now));
         let mut streak = earlier.map_or(Streak::new(since), |earlier| earlier.streak);
-        streak.extend(in_flight.decision.began, now);
+        streak.extend(in_flight.call.began, now);
         let cause = failure.map_or(nack.cause(), |failure| &failure.cause);
         let mut key = FailingKey::new(in_flight.key_text.as_deref(), &in_flight.message, cause, streak);
         key.is_postponed = failure.is_none() && earlier.is_none_or(|earlier| earlier.is_postponed);

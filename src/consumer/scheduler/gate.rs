@@ -73,6 +73,10 @@ impl Gate {
         }
     }
 
+    pub(super) fn is_circuit_closed(&self) -> bool {
+        self.circuit.is_none()
+    }
+
     fn needs_trial(&self) -> bool {
         self.readiness != Readiness::Proven || self.circuit.is_some()
     }

@@ -15,6 +15,9 @@ pub(super) struct Isolator {
     isolation: Option<Isolation>,
     budget: IsolationBudget,
     pub(super) standing: Standing,
+    /// True if a loop has kept a delivery beyond a time limit, and has held some ever since. A loop that collects a batch settles
+    /// nothing before it gets more, so each of its batches waits only once.
+    is_collecting: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -103,7 +106,8 @@ impl Isolator {
     }
 
     /// Records the settlement of a message. Returns true if it has run alone until now.
-    pub(super) fn end(&mut self, message: u64) -> bool {
+    pub(super) fn end(&mut self, message: u64, is_quiet: bool) -> bool {
+        self.is_collecting &= !is_quiet;
         let Some(Isolation { stage, .. }) = &mut self.isolation else { return false };
         let was_alone = matches!(*stage, Stage::Alone { number, .. } if number == message);
         if was_alone {
@@ -130,11 +134,10 @@ impl Isolator {
         is_quiet: bool,
         now: Instant,
     ) -> bool {
-        if self.continues(backlog, is_quiet, now) {
+        if self.continues(backlog, rules, is_quiet, now) {
             return false;
         }
-        // A single worker keeps the order of a RabbitMQ queue, where one redelivery is enough for a suspicion.
-        if !rules.has_exact_attempts || rules.concurrency > 1 {
+        if !rules.keeps_order_of_queue() {
             self.set_suspects_aside(backlog, rules, now);
         }
         let Some(suspicion) = self.next_suspicion(backlog) else {
@@ -145,8 +148,9 @@ impl Isolator {
             self.isolation.get_or_insert(Isolation { suspicion, since: now, stage: Stage::Clearing });
         isolation.suspicion = suspicion;
         let is_cleared = isolation.stage == Stage::Clearing
-            && (is_quiet || after(isolation.since, suspicion.clearing_limit()) <= now);
+            && (is_quiet || self.is_collecting || after(isolation.since, suspicion.clearing_limit()) <= now);
         if is_cleared {
+            self.is_collecting = rules.reader.is_loop && !is_quiet;
             if suspicion.is_prime() {
                 backlog.unpin_retries();
             }
@@ -157,15 +161,16 @@ impl Isolator {
     }
 
     /// Returns true while a suspect runs alone or a drain lasts. Otherwise, ends that stage.
-    fn continues(&mut self, backlog: &mut Backlog, is_quiet: bool, now: Instant) -> bool {
+    fn continues(&mut self, backlog: &mut Backlog, rules: &Rules, is_quiet: bool, now: Instant) -> bool {
         let Some(Isolation { since, stage, suspicion }) = self.isolation else { return false };
         let is_drained = is_quiet && self.standing != Standing::Shared && !backlog.has_prime_suspect();
         match stage {
-            Stage::Alone { until, .. } if now < until => return true,
+            Stage::Alone { until, .. } if now < until && !self.is_collecting => return true,
             Stage::Draining if !is_drained && now < after(since, suspicion.clearing_limit()) => return true,
             Stage::Draining => self.isolation = None,
             Stage::Alone { .. } | Stage::Survived => {
                 self.isolation = None;
+                self.is_collecting |= rules.reader.is_loop && stage != Stage::Survived;
                 self.budget.spend(now.saturating_duration_since(since));
                 if !self.allows(Suspicion::Uncounted) {
                     backlog.limit_set_aside(0);

@@ -3,30 +3,31 @@
 use std::time::Duration;
 
 use crate::consumer::in_flight::InFlight;
-use crate::source::{Nack, PartitionLimits, RetryLimits, Settlement};
+use crate::source::{PartitionLimits, Prefetch, Reader, RetryLimits};
 
 #[derive(Clone, Copy)]
-pub(crate) struct Rules {
+pub(in crate::consumer) struct Rules {
     /// The number of calls at once.
-    pub(crate) concurrency: usize,
+    pub(in crate::consumer) concurrency: usize,
     /// The largest number of messages in a call, and their longest wait for each other.
-    pub(crate) batch_size: usize,
-    pub(crate) batch_wait: Duration,
+    pub(in crate::consumer) batch_size: usize,
+    pub(in crate::consumer) batch_wait: Duration,
     /// The limits for messages that wait, beyond one batch for each free worker.
-    pub(crate) max_waiting: usize,
-    pub(crate) max_waiting_bytes: usize,
+    pub(in crate::consumer) max_waiting: usize,
+    pub(in crate::consumer) max_waiting_bytes: usize,
     /// The time after which waiting messages return to the queue.
-    pub(crate) longest_wait: Option<Duration>,
+    pub(in crate::consumer) longest_wait: Option<Duration>,
     /// The prefetch of a keyed queue with a single active consumer.
     pub(in crate::consumer) fixed_prefetch: Option<usize>,
-    pub(crate) order: Order,
+    pub(in crate::consumer) order: Order,
     pub(in crate::consumer) retry_limits: RetryLimits,
-    /// True if the consumer orders by the keys of the messages, as with `ordered_by_key`. That order applies only while the broker keeps none.
-    pub(in crate::consumer) is_ordered_by_key: bool,
-    pub(crate) per_key: usize,
-    pub(crate) is_partitioned: bool,
+    pub(in crate::consumer) reader: Reader,
+    /// True for a loop whose source has an order.
+    pub(in crate::consumer) is_sequential: bool,
+    pub(in crate::consumer) per_key: usize,
+    pub(in crate::consumer) is_partitioned: bool,
     /// False if the broker counts each delivery as an attempt.
-    pub(crate) has_exact_attempts: bool,
+    pub(in crate::consumer) has_exact_attempts: bool,
     /// True if the source is an engine, or wraps one.
     pub(in crate::consumer) has_engine: bool,
     /// The time of `stop_when_idle`.
@@ -34,12 +35,35 @@ pub(crate) struct Rules {
     /// The `timeout` for each call.
     pub(in crate::consumer) call_timeout: Option<Duration>,
     /// True if a message is dead-lettered after too many deliveries without a settlement.
-    pub(crate) limits_deliveries: bool,
+    pub(in crate::consumer) limits_deliveries: bool,
     /// The limit on the deliveries of a message, if the broker counts each as an attempt.
-    pub(crate) max_deliveries: u32,
+    pub(in crate::consumer) max_deliveries: u32,
 }
 
 impl Rules {
+    /// Returns the limits for the source.
+    pub(in crate::consumer) fn prefetch(&self) -> Prefetch {
+        Prefetch {
+            messages: self.max_waiting.saturating_add(self.concurrency * self.batch_size),
+            bytes: self.max_waiting_bytes,
+            ordered: self.order != Order::None,
+            partitions: self.partition_limits(),
+            of_single_consumer: self.fixed_prefetch,
+            reader: self.reader,
+        }
+    }
+
+    /// Returns true if a message that has waited for this long must return to the queue.
+    pub(in crate::consumer) fn is_overdue(&self, wait: Duration) -> bool {
+        self.longest_wait.is_some_and(|limit| wait >= limit)
+    }
+
+    /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one redelivery is
+    /// enough for a suspicion.
+    pub(in crate::consumer) fn keeps_order_of_queue(&self) -> bool {
+        self.is_sequential || self.has_exact_attempts && self.concurrency == 1
+    }
+
     /// Reserves a quarter of the prefetch, so that a busy key in one partition does not stop the others.
     pub(in crate::consumer) fn partition_limits(&self) -> Option<PartitionLimits> {
         let reserved_messages = self.max_waiting / 4;
@@ -76,16 +100,14 @@ impl Rules {
 
     /// Returns true if the settlement of a message only begins its wait for a retry in place.
     pub(in crate::consumer) fn stays_in_place(&self, in_flight: &InFlight) -> bool {
-        let is_final = matches!(
-            in_flight.decision.settlement,
-            Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })
-        );
-        !is_final && self.retries_in_place(in_flight) && in_flight.loss.is_none()
+        in_flight.verdict.returning().is_some()
+            && self.retries_in_place(in_flight)
+            && in_flight.loss.is_none()
     }
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Order {
+pub(in crate::consumer) enum Order {
     None,
     ByKey,
     ByKeyThroughRetries,

@@ -8,8 +8,8 @@ use super::{Mode, Order, Rules, Scheduler, Step};
 use crate::clock::{Clock, SystemClock};
 use crate::consumer::in_flight::InFlight;
 use crate::message::Message;
-use crate::source::Receipt;
 use crate::source::crashes::Suspicion;
+use crate::source::{Reader, Receipt};
 
 const RULES: Rules = Rules {
     concurrency: 2,
@@ -28,7 +28,13 @@ const RULES: Rules = Rules {
     limits_deliveries: true,
     fixed_prefetch: None,
     retry_limits: crate::source::RetryLimits::NONE,
-    is_ordered_by_key: false,
+    reader: Reader {
+        is_loop: false,
+        counts_crashes: true,
+        is_ordered_by_key: false,
+        is_behind_wrapper: false,
+    },
+    is_sequential: false,
     max_deliveries: 1_000,
 };
 

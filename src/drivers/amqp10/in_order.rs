@@ -1,9 +1,10 @@
 //! Keeps the order of a queue with a single active consumer.
 
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 
 use crate::error::Result;
-use crate::source::{Delivery, Internals, MessageSource, Nack, Prefetch, Receipt};
+use crate::source::{Delivery, MessageSource, Nack, Prefetch, Receipt, SourceState};
 
 /// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
 /// would return, and later ones would overtake them.
@@ -33,8 +34,8 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
         self.0.receive_batch(max)
     }
 
-    fn internals(&self) -> Option<Internals<'_>> {
-        self.0.internals()
+    fn watched_state(&self) -> Option<&watch::Sender<SourceState>> {
+        self.0.watched_state()
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

@@ -34,7 +34,7 @@ use crate::drivers::contract::open_source;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, origin_of};
-use crate::source::{MessageSource, SourceOptions, name_group};
+use crate::source::{MessageSource, SourceOptions, describe};
 
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
 const NAMESAKE_LIMIT: Duration = Duration::from_secs(1);
@@ -302,7 +302,7 @@ impl Backend for Kafka {
                 open_source(Box::pin(KafkaDriver::join(&self.clients, queue, options)).await?).await?;
             // `Broker` sees only the group of the options, which replaces that of the URL.
             if let (None, Some(group)) = (&options.group, &self.names().group) {
-                name_group(&*source, group);
+                describe(&*source, |state| state.set_group(group));
             }
             Ok(source)
         })

@@ -25,7 +25,7 @@ use crate::sites::{Site, numbered, on_each_broker};
 use crate::support::rabbit::{Node, Options, Raw};
 use crate::support::{Logs, bounded, log_to, receive, until, until_at_most, until_some};
 
-on_each_broker!(a_dropped_message_waits_longer_each_time, a_failure_that_is_not_retried_costs_one_call);
+on_each_broker!(a_message_that_is_dropped_twice_is_postponed, a_failure_that_is_not_retried_costs_one_call);
 
 #[derive(Clone, Default)]
 struct Counter(Arc<AtomicU64>);
@@ -79,16 +79,16 @@ async fn concurrently(sites: &[Site], case: impl AsyncFn(&Site)) {
     assert!(failed.is_empty(), "failed on {failed:?}");
 }
 
-async fn a_dropped_message_waits_longer_each_time(site: Site) {
+async fn a_message_that_is_dropped_twice_is_postponed(site: Site) {
     let broker = filled(&site, "dropped", 10).await;
     let source = broker.source("dropped").await.unwrap();
     let logs = Logs::default();
     let _logging = log_to(logs.clone());
-    let (mut deliveries, mut acked, mut arrivals) = (source.clone().deliveries(), Vec::new(), Vec::new());
-    while acked.len() < 9 || arrivals.len() < 4 {
+    let (mut deliveries, mut acked, mut drops) = (source.clone().deliveries(), Vec::new(), 0);
+    while acked.len() < 9 || drops < 2 {
         let delivery = bounded("a message arrives", deliveries.try_next()).await.unwrap().unwrap();
         if delivery.message().id() == "3" {
-            arrivals.push(SystemClock.now());
+            drops += 1;
         } else {
             acked.push(delivery.message().id().to_owned());
             delivery.ack().await.unwrap();
@@ -96,12 +96,9 @@ async fn a_dropped_message_waits_longer_each_time(site: Site) {
     }
     acked.sort();
     assert_eq!(acked, ["0", "1", "2", "4", "5", "6", "7", "8", "9"]);
-    // The delays are 0, 1 s and 2 s.
-    assert!(arrivals[2] - arrivals[1] >= Duration::from_millis(900), "{arrivals:?}");
-    assert!(arrivals[3] - arrivals[2] >= Duration::from_millis(1_900), "{arrivals:?}");
+    assert!(within(&SystemClock, Duration::from_secs(1), deliveries.try_next()).await.is_none());
     let text = logs.text();
-    let warnings = Vec::from_iter(text.lines().filter(|line| line.starts_with("WARN")));
-    assert!(matches!(warnings[..], [only] if only.contains("postponed for longer each time")), "{text}");
+    assert_eq!(logs.count("WARN message=a message is being postponed"), 1, "{text}");
     source.close().await.unwrap();
     assert_eq!(dead_letters(&broker, "dropped").await, 0);
 }

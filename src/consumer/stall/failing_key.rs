@@ -3,8 +3,7 @@
 use std::fmt;
 use std::time::Instant;
 
-use super::streak::{STALL_AFTER, Streak};
-use crate::clock::after;
+use super::streak::{Streak, is_long};
 use crate::message::Message;
 use crate::source::Cause;
 use crate::source::crashes::removal_advice;
@@ -13,10 +12,10 @@ use crate::source::crashes::removal_advice;
 const LONGEST_TEXT: usize = 100;
 
 /// An ordered key whose first message waits for a retry.
-pub(super) struct FailingKey {
-    pub(super) streak: Streak,
+pub(in crate::consumer) struct FailingKey {
+    pub(in crate::consumer) streak: Streak,
     /// True if the program has only postponed the message, without a failure.
-    pub(super) is_postponed: bool,
+    pub(in crate::consumer) is_postponed: bool,
     text: Option<String>,
     id: String,
     advice: String,
@@ -24,15 +23,20 @@ pub(super) struct FailingKey {
 }
 
 impl FailingKey {
-    pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
+    pub(in crate::consumer) fn new(
+        text: Option<&str>,
+        message: &Message,
+        error: &Cause,
+        streak: Streak,
+    ) -> Self {
         let text = text.map(|text| crate::text::shorten(text, LONGEST_TEXT));
         let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
         Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
     }
 
     /// Returns true if the key has been failing for as long as a stall takes.
-    pub(super) fn is_lasting(&self, now: Instant) -> bool {
-        after(self.streak.since, STALL_AFTER) <= now
+    pub(in crate::consumer) fn is_lasting(&self, now: Instant) -> bool {
+        is_long(self.streak.since, now)
     }
 }
 

@@ -4,12 +4,11 @@ use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
+use super::failing_key::FailingKey;
+use super::streak::Streak;
 use crate::clock::after;
-use crate::consumer::call_failure::CallFailure;
-use crate::consumer::failing_key::FailingKey;
-use crate::consumer::in_flight::InFlight;
 use crate::consumer::running::RunningCall;
-use crate::consumer::streak::Streak;
+use crate::consumer::verdict::CallFailure;
 use crate::message::Message;
 use crate::source::Cause;
 
@@ -75,7 +74,8 @@ impl Run {
         }
     }
 
-    fn is_telling(&self) -> bool {
+    /// Returns true if several messages keep failing.
+    pub(super) fn is_telling(&self) -> bool {
         self.messages.len() == MESSAGES
             && (self.calls >= CALLS || self.wasted >= WASTED)
             && after(self.streak.since, SPAN) <= self.streak.last_at
@@ -102,16 +102,16 @@ impl FailedCalls {
     /// Records a call, whose message returns after `delay`. A batch is one call.
     pub(in crate::consumer) fn note_failure(
         &mut self,
-        InFlight { decision, .. }: &InFlight,
+        began: Instant,
         failure: &CallFailure,
         delay: Duration,
         now: Instant,
     ) {
         self.last = Some((failure.cause.clone(), now));
-        self.run.take_if(|run| !run.covers(decision.began));
+        self.run.take_if(|run| !run.covers(began));
         let since = failure.began(now).max(self.acked_at);
         let run = self.run.get_or_insert_with(|| Run::new(since));
-        run.streak.extend(decision.began, now);
+        run.streak.extend(began, now);
         run.due = run.due.max(after(now, delay));
         run.calls = run.calls.saturating_add(1);
         run.wasted = run.wasted.saturating_add(run.streak.last_took);
@@ -144,16 +144,16 @@ impl FailedCalls {
     }
 
     /// Returns the last error, unless the consumer has recovered from it long ago.
-    pub(in crate::consumer) fn last_error(&self, now: Instant) -> Option<&Cause> {
+    pub(super) fn last_error(&self, now: Instant) -> Option<&Cause> {
         let (error, _) =
             self.last.as_ref().filter(|(_, at)| self.run.is_some() || now < after(*at, MEMORY))?;
         Some(error)
     }
 
-    /// Returns the failures if several messages keep failing, and none is acked. `calls` has the oldest first.
+    /// Returns the failures since the last ack, unless they have ended. `calls` has the oldest first.
     #[inline]
-    pub(super) fn lasting_run(&self, calls: &[RunningCall], now: Instant) -> Option<&Run> {
-        let run = self.run.as_ref().filter(|run| run.is_telling())?;
+    pub(super) fn going_on(&self, calls: &[RunningCall], now: Instant) -> Option<&Run> {
+        let run = self.run.as_ref()?;
         // A call that hangs until its timeout must not look like the end of the failures.
         let goes_on = run.covers(calls.first().map_or(now, |call| call.since));
         let has_recovered = calls.iter().any(|call| run.streak.is_outlasted_by(call.since, now));

@@ -1,0 +1,306 @@
+//! Passes the messages of the scheduler to the loop of a stream, which takes the place of the workers.
+//!
+//! So a stream keeps keys in order, isolates suspects and notices a stall by the same rules as a consumer. A loop counts as one
+//! worker that is free whenever it polls its stream, however many deliveries it holds.
+
+use std::slice;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::{OptionFuture, join4};
+
+use super::control::{Control, State};
+use super::in_flight::{InFlight, Notes};
+use super::intake::{self, Intake};
+use super::keys::KeyOf;
+use super::lifecycle;
+use super::losses;
+use super::neighbours;
+use super::on_result::default_on_result;
+use super::release;
+use super::report;
+use super::retry_limits::check_retries_of_stream;
+use super::retry_policy::RetryPolicy;
+use super::scheduler::Step;
+use super::settings::Settings;
+use super::settle::retry_in_place;
+use super::verdict::Verdict;
+use super::watcher;
+use crate::backoff::Backoff;
+use crate::clock::within;
+use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
+use crate::handler::{HandlerError, Outcome};
+use crate::message::Message;
+use crate::source::{
+    Background, Drops, FREE_RETRIES, Health, MessageSource, Nack, REQUEUE_PAUSES, Settlement, SourceState,
+    innermost, key_facts, settle,
+};
+
+/// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
+const RETRY_DELAYS: Backoff =
+    Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
+
+/// The delay of a message whose result has requeued it before, as backpressure does.
+const REQUEUE_DELAY: Duration = Duration::from_secs(1);
+
+/// While the stream may not receive, the time between two checks whether the program has closed its source.
+const CLOSE_CHECK: Duration = Duration::from_secs(1);
+
+/// The state that a stream shares with its deliveries.
+pub(crate) struct Feed {
+    control: Arc<Control>,
+    key_of: Option<KeyOf>,
+    background: Background,
+    drops: Drops,
+    /// True if the loop has dropped a delivery since it got the last one.
+    has_dropped: AtomicBool,
+    /// The number of settlements in a row that have returned a circling message at once.
+    circling: AtomicU32,
+    has_checked_policy: AtomicBool,
+}
+
+/// A message that has left the scheduler. If it is dropped, it stays in flight until the feed is.
+pub(crate) struct Started(Box<InFlight>);
+
+impl Started {
+    pub(crate) fn message(&self) -> &Message {
+        &self.0.message
+    }
+
+    /// Returns true if the loop must not get the message, which already has its verdict.
+    pub(crate) fn is_refused(&self) -> bool {
+        !self.0.call.is_made
+    }
+
+    pub(crate) fn settlement(&self) -> &Settlement {
+        &self.0.verdict.settlement
+    }
+}
+
+/// Gets messages.
+impl Feed {
+    pub(crate) fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
+        let (control, key_of) = Settings::for_loop(source).connect();
+        Arc::new(Self {
+            drops: Drops::new(&control.queue, Arc::clone(&control.clock)),
+            control,
+            key_of,
+            background: Background::default(),
+            has_dropped: AtomicBool::new(false),
+            circling: AtomicU32::new(0),
+            has_checked_policy: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn source(&self) -> &dyn MessageSource {
+        &*self.control.source
+    }
+
+    /// Waits for the next message that may start. The stream must not drop this call and make another one.
+    ///
+    /// `batch` is empty before and after it, and only saves an allocation.
+    pub(crate) async fn next(&self, batch: &mut Buffer) -> Result<Started> {
+        let (control, Buffer(batch)) = (&*self.control, batch);
+        self.background.keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
+        if let circling @ 1.. = self.circling.load(Relaxed) {
+            intake::pause(control, REQUEUE_PAUSES.delay(circling, 0)).await;
+        }
+        let mut last = None;
+        loop {
+            let interrupted = control.receivers.notified();
+            let step = control.update(|state, now| self.advance(last.take(), batch, state, now));
+            match step {
+                Step::Start => {}
+                Step::Receive(wanted) => {
+                    let intake = Intake { control, key_of: self.key_of.as_ref(), batch };
+                    if let Err(error) = intake.receive(wanted, interrupted, &mut false).await {
+                        control.update(|state, now| intake::end(control, wanted, batch, state, now));
+                        intake::recover(control, error).await?;
+                        continue;
+                    }
+                }
+                Step::Wait if control.source.health() != Health::Closed => {
+                    within(&*control.clock, CLOSE_CHECK, control.idle.notified()).await;
+                }
+                Step::Wait | Step::Stop => {
+                    let closed =
+                        || Error::new(ErrorKind::Closed, "receive").with_context("queue", &*control.queue);
+                    return Err(control.read(|state| state.failure.clone()).unwrap_or_else(closed));
+                }
+            }
+            if let Some(in_flight) = batch.pop_if(|_| matches!(step, Step::Start)) {
+                self.has_dropped.store(false, Relaxed);
+                if in_flight.call.is_made {
+                    lifecycle::announce(control, &in_flight);
+                }
+                return Ok(Started(in_flight));
+            }
+            last = Some(step);
+        }
+    }
+
+    /// Ends the last step, and returns the next one.
+    fn advance(
+        &self,
+        last: Option<Step>,
+        batch: &mut Vec<Box<InFlight>>,
+        state: &mut State,
+        now: Instant,
+    ) -> Step {
+        match last {
+            Some(Step::Receive(wanted)) => intake::end(&self.control, wanted, batch, state, now),
+            Some(Step::Wait) => state.idle -= 1,
+            _ => {}
+        }
+        let step = state.scheduler.next(batch, false, now);
+        match step {
+            Step::Start => lifecycle::start(&self.control, batch, state, now),
+            Step::Wait => state.idle += 1,
+            Step::Receive(_) | Step::Stop => {}
+        }
+        step
+    }
+
+    pub(crate) fn extend(&self, started: &Started) -> Caught {
+        self.control.read(|state| state.keeper.extend(started.0.id))
+    }
+}
+
+/// The place of a message on its way through [`Feed::next`].
+#[derive(Default)]
+pub(crate) struct Buffer(Vec<Box<InFlight>>);
+
+/// Does for a stream what the tasks beside the workers do for a consumer. Returns only after a panic.
+async fn keep_house(control: Arc<Control>) {
+    let tasks = join4(
+        neighbours::run(&control),
+        watcher::run(&control),
+        release::run(Arc::clone(&control)),
+        losses::run(Arc::clone(&control)),
+    );
+    if let Err(panic) = catch_async("receive", tasks).await {
+        control.fail(panic);
+    }
+}
+
+/// Gives verdicts, and carries them out.
+impl Feed {
+    /// Gives the verdict for the result of the loop's work, as a consumer does.
+    pub(crate) fn decide_result(
+        &self,
+        started: &mut Started,
+        result: &Result<(), HandlerError>,
+        policy: &RetryPolicy,
+    ) {
+        let chosen = match default_on_result(result) {
+            // The loop has not asked for a requeue at once, which would put this message in front of the others each time.
+            Settlement::Nack(Nack::RequeueNow { cause }) if started.0.notes.immediate_returns > 0 => {
+                Nack::requeue_after(REQUEUE_DELAY, cause).into()
+            }
+            chosen => chosen,
+        };
+        started.0.verdict = self.control.decide(&started.0, Outcome::of(result), chosen, Some(policy), None);
+    }
+
+    /// Gives the verdict for a settlement that the loop has chosen. No retry policy applies.
+    pub(crate) fn decide_choice(&self, started: &mut Started, chosen: Settlement) {
+        let beyond = started.message().attempt().saturating_sub(FREE_RETRIES);
+        let chosen = match chosen {
+            Settlement::Nack(Nack::Retry { delay: None, cause }) if beyond > 0 => {
+                Nack::retry_after(RETRY_DELAYS.delay(beyond, 0), cause).into()
+            }
+            chosen => chosen,
+        };
+        started.0.verdict = self.control.decide(&started.0, Outcome::Done, chosen, None, None);
+    }
+
+    /// Warns if the first policy of the loop exceeds a limit of the queue.
+    pub(crate) fn check_policy(&self, policy: &RetryPolicy) {
+        if !self.has_checked_policy.swap(true, Relaxed) {
+            check_retries_of_stream(self.source(), policy);
+        }
+    }
+
+    /// Returns a message that the loop has dropped.
+    ///
+    /// A concurrent loop that ends at one message drops the others because of it, so only its first drop counts.
+    pub(crate) fn drop_delivery(&self, mut started: Started) {
+        let counts = !self.has_dropped.swap(true, Relaxed) && self.source().health() != Health::Closed;
+        let nack = match counts {
+            true => self.drops.nack(started.message(), &SourceState::of(self.source())),
+            false => Nack::requeue_now(Message::DROPPED),
+        };
+        started.0.verdict = Verdict::new(Outcome::Interrupted, nack);
+        drop(self.settle(started));
+    }
+
+    /// Starts to carry out the verdict. The future reports the result, and may be dropped.
+    pub(crate) fn settle(
+        &self,
+        Started(mut in_flight): Started,
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
+        let control = Arc::clone(&self.control);
+        // The settlement starts under the lock, so that neither the next message of its key nor a suspect can overtake it.
+        let settling = control.update(|state, now| {
+            lifecycle::end(&control, slice::from_mut(&mut in_flight), state, now);
+            if control.rules.stays_in_place(&in_flight) {
+                return None;
+            }
+            self.note_return(&in_flight, state);
+            state.scheduler.leave(&in_flight);
+            Some(settle(&*control.source, state.keeper.remove(in_flight.id), &in_flight.verdict.settlement))
+        });
+        let settling = match settling {
+            Some(settling) => Some((settling, in_flight)),
+            None => {
+                retry_in_place(&control, in_flight);
+                None
+            }
+        };
+        let reported = settling.map(|(settling, in_flight)| async move {
+            let result = settling.await;
+            let is_usual = in_flight.is_acked() && in_flight.message.attempt() == 1;
+            if !(is_usual && result.is_ok() && in_flight.notes == Notes::default()) {
+                report::report(&control, slice::from_ref(&in_flight), slice::from_ref(&result), |_, _| ());
+            }
+            result
+        });
+        OptionFuture::from(reported).map(|result| result.unwrap_or(Ok(())))
+    }
+
+    /// Counts a message that returns without a delay. If the loop does nothing else, it would run at full speed.
+    fn note_return(&self, in_flight: &InFlight, state: &mut State) {
+        match in_flight.verdict.returning() {
+            Some(nack) if nack.is_immediate() => {
+                let count =
+                    |notes: &mut Notes| notes.immediate_returns = notes.immediate_returns.saturating_add(1);
+                if state.notes.update(&in_flight.message, count).immediate_returns > FREE_RETRIES {
+                    self.circling.fetch_add(1, Relaxed);
+                }
+            }
+            Some(_) => self.circling.store(0, Relaxed),
+            None => {
+                self.circling.store(0, Relaxed);
+                state.stalls.note_finished_message();
+            }
+        }
+    }
+}
+
+impl Drop for Feed {
+    /// Returns the messages that wait for their key, or that are set aside.
+    fn drop(&mut self) {
+        self.background.stop();
+        let receipts = self.control.update(|state, _| state.keeper.remove_all());
+        if key_facts(self.source()).is_left_to_consumer && !receipts.is_empty() {
+            // Only a release keeps their order. An engine finishes it in a task of its own.
+            drop(innermost(self.source()).release_with(receipts).now_or_never());
+        } else {
+            let requeue = Nack::requeue_now("released").into();
+            receipts.into_iter().for_each(|receipt| drop(settle(self.source(), Some(receipt), &requeue)));
+        }
+    }
+}

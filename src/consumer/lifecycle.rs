@@ -1,0 +1,237 @@
+//! The steps of a message under the lock: its arrival, and the start and the end of its call.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::control::{Control, State};
+use super::in_flight::{InFlight, Notes};
+use super::span::LOG;
+use super::verdict::Verdict;
+use crate::clock::after;
+use crate::handler::{Outcome, Record};
+use crate::message::Message;
+use crate::queue::is_dead_letter_queue;
+use crate::source::crashes::{self, Losses, Suspicion};
+use crate::source::{Delivery, Nack, Settlement, key_facts};
+use crate::warnings::limited_warn;
+
+/// From this attempt on, a message of a batch runs alone.
+const FIRST_ATTEMPT_ALONE: u32 = 3;
+
+/// The time between two checks whether the handler of a message's earlier delivery has ended.
+const EARLIER_CALL_CHECK: Duration = Duration::from_secs(1);
+
+/// Returns the size of the batch for a message, if it must be smaller than usual.
+///
+/// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
+/// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
+/// without a settlement.
+pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usize> {
+    let InFlight { message, notes, place, .. } = in_flight;
+    match (control.rules.batch_size, message.attempt()) {
+        (1, _) => None,
+        _ if place.suspicion.is_some() || notes.losses.total() >= Message::SUSPICIOUS => Some(1),
+        (_, ..=1) => None,
+        (size, ..FIRST_ATTEMPT_ALONE) if !control.retry_policy.is_last_attempt(message) => Some(size.isqrt()),
+        _ => Some(1),
+    }
+}
+
+fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> Option<Suspicion> {
+    match Suspicion::of(message, notes.losses, control.capabilities)? {
+        // This process has survived one of its deliveries.
+        Suspicion::Uncounted if *notes != Notes::default() => None,
+        // Each look at a dead letter can be a delivery.
+        Suspicion::Uncounted if is_dead_letter_queue(&control.queue) => None,
+        suspicion if control.rules.limits_deliveries => Some(suspicion),
+        suspicion if control.rules.fixed_prefetch.is_some() => suspicion.with_counted_deploys(),
+        suspicion => suspicion.without_dead_letters(),
+    }
+}
+
+/// Passes a new message to the keeper and the scheduler.
+pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
+    in_flight.notes = state.notes.get(&in_flight.message);
+    resume_retry(control, &mut in_flight);
+    if let Some(receipt) = in_flight.receipt.take() {
+        in_flight.id = state.keeper.add_new(receipt, now);
+    }
+    in_flight.place.suspicion =
+        suspicion(control, &in_flight).filter(|found| state.scheduler.would_isolate(*found));
+    in_flight.place.small_batch = small_batch(control, &in_flight);
+    state.scheduler.arrive(in_flight);
+}
+
+/// Lets a new message continue the retry in place of its earlier delivery.
+fn resume_retry(control: &Control, in_flight: &mut InFlight) {
+    let Some(retry) = in_flight.notes.retry else { return };
+    let Some(receipt) = in_flight.receipt.take() else { return };
+    let Delivery { message, receipt } =
+        retry.resume(Delivery { message: in_flight.message.clone(), receipt });
+    (in_flight.message, in_flight.receipt) = (message, Some(receipt));
+    // Near the delivery limit, the message could be dropped before its delay ends.
+    if control.rules.retries_in_place(in_flight) {
+        in_flight.since = in_flight.since.max(retry.due);
+    }
+    in_flight.place.resumes_at = Some(in_flight.since);
+    in_flight.place.is_pinned = !control.rules.requeues_retries();
+}
+
+/// Begins a call. Marks each message that the program may get, and gives a verdict to the others.
+pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+    let mut first: Option<Arc<Record>> = None;
+    for in_flight in batch {
+        in_flight.loss = state.keeper.start(in_flight.id, now);
+        // An earlier delivery can have ended since the message arrived.
+        in_flight.notes = state.notes.get(&in_flight.message);
+        in_flight.call.began = now;
+        if let Some(nack) = refusal(control, in_flight, state, now) {
+            in_flight.verdict = control.decide(in_flight, Outcome::NotCalled, nack.into(), None, None);
+            continue;
+        }
+        in_flight.call.is_made = true;
+        if !control.rules.reader.is_loop {
+            let record = Record::new(control.system, now.saturating_duration_since(in_flight.since));
+            let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
+            in_flight.call.record = Some(record);
+            // At once, because a later message of this batch can be its next delivery.
+            state.running.begin(in_flight, call);
+        }
+    }
+}
+
+/// Returns the nack for a message that must not be handled now.
+#[inline]
+fn refusal(control: &Control, in_flight: &mut InFlight, state: &mut State, now: Instant) -> Option<Nack> {
+    let Control { rules, capabilities, poison_ids, .. } = control;
+    let InFlight { message, notes, .. } = &*in_flight;
+    if let Some(loss) = in_flight.loss {
+        if rules.keeps_order(in_flight) && capabilities.lease.is_some() {
+            if !state.scheduler.is_releasing() {
+                limited_warn!(
+                    control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = message.id(),
+                    "messages are being requeued and may be handled out of order, because a prefetched \
+                     message's lease expired before its handler started; if this repeats, use a longer lease \
+                     (`lease_ms`)"
+                );
+            }
+            // Later messages of the key may still have their lease, and would overtake this one.
+            state.scheduler.release_unpinned();
+        }
+        // The broker delivers earlier messages of its key again, too. They must be handled first.
+        return Some(Nack::requeue_now(loss.code()));
+    }
+    if let Some(named) = poison_ids.end_suspect(message, notes.losses, *capabilities) {
+        return Some(named);
+    }
+    if rules.limits_deliveries
+        && let Some(poison) = crashes::dead_letter(message, notes.losses, *capabilities, rules.max_deliveries)
+    {
+        return Some(poison);
+    }
+    in_flight.call.must_wait = state.running.has_earlier_delivery(in_flight, &state.keeper);
+    in_flight.call.must_wait.then(|| Nack::requeue_now("still_running"))
+}
+
+/// Names a suspect that the program is about to get. Call this without the lock.
+#[inline]
+pub(super) fn announce(control: &Control, InFlight { message, place, .. }: &InFlight) {
+    let Control { queue, capabilities, rules, .. } = control;
+    if let Some(suspicion) = place.suspicion {
+        crashes::announce(queue, message, suspicion, *capabilities, rules.limits_deliveries);
+    } else if rules.fixed_prefetch.is_some() {
+        crashes::announce_beside_others(queue, message);
+    }
+}
+
+/// Ends a call whose messages have their verdicts.
+pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+    let has_succeeded = batch.iter().any(|in_flight| matches!(in_flight.verdict.outcome, Outcome::Done));
+    state.scheduler.finish(batch, has_succeeded);
+    let called = batch.iter().filter(|in_flight| in_flight.call.is_made).count();
+    let was_alone = called == 1 || batch.len() == 1;
+    if called > 0 {
+        state.stalls.note_movement(now);
+    }
+    for in_flight in batch.iter_mut() {
+        state.running.end(in_flight);
+        in_flight.has_started |= in_flight.call.is_made || in_flight.call.must_wait;
+        in_flight.call.ended = now;
+        let Settlement::Nack(nack) = &in_flight.verdict.settlement else {
+            state.stalls.failures.note_ack(now);
+            continue;
+        };
+        if in_flight.place.suspicion == Some(Suspicion::Uncounted) {
+            state.notes.update(&in_flight.message, |notes| notes.was_isolated = true);
+        }
+        if matches!(nack, Nack::Retry { .. }) && state.keeper.loss(in_flight.id).is_none() {
+            note_retry(control, in_flight, was_alone, state);
+        }
+    }
+    if !batch.iter().all(|in_flight| in_flight.is_acked()) {
+        note_failures(control, batch, state, now);
+    }
+}
+
+/// Moves the messages from `batch` back to the scheduler that wait for the handler of their earlier delivery.
+pub(super) fn defer_waiting(
+    control: &Control,
+    batch: &mut Vec<Box<InFlight>>,
+    state: &mut State,
+    now: Instant,
+) {
+    // A consumer that pauses or stops must not keep them.
+    if !state.scheduler.is_running() {
+        return;
+    }
+    for mut in_flight in batch.extract_if(.., |in_flight| in_flight.call.must_wait) {
+        in_flight.reset(now);
+        in_flight.place.is_pinned = true;
+        in_flight.place.small_batch = small_batch(control, &in_flight);
+        state.delay(in_flight, after(now, EARLIER_CALL_CHECK));
+    }
+}
+
+/// Tells the stall detector that a call has failed, and the scheduler which keys now wait for a retry.
+fn note_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+    let mut is_first = true;
+    for in_flight in batch {
+        // A handler whose delivery is lost fails because its token is cancelled.
+        in_flight.verdict.failure.take_if(|_| state.keeper.loss(in_flight.id).is_some());
+        let Verdict { failure, settlement: Settlement::Nack(nack), .. } = &in_flight.verdict else {
+            continue;
+        };
+        let is_postponed = in_flight.call.is_made && matches!(nack, Nack::RequeueAfter { .. });
+        if (failure.is_some() || is_postponed) && control.rules.stays_in_place(in_flight) {
+            state.scheduler.note_failing_key(in_flight, nack, now);
+        }
+        let Some(failure) = failure else { continue };
+        if take(&mut is_first) {
+            state.stalls.failures.note_failure(in_flight.call.began, failure, nack.delay(), now);
+            if let Some(key) = in_flight.message.key_in_queue()
+                && !matches!(nack, Nack::DeadLetter { .. })
+                && key_facts(&*control.source).is_ordered()
+            {
+                state.stalls.failures.note_held_key(&key, &in_flight.message, &failure.cause);
+            }
+        }
+        state.stalls.failures.note_failed_message(&in_flight.message);
+    }
+}
+
+/// Notes a retry. `was_alone` is true if its call had no other message.
+fn note_retry(
+    control: &Control,
+    InFlight { message, notes, .. }: &InFlight,
+    was_alone: bool,
+    state: &mut State,
+) {
+    let needs_note = was_alone && !control.rules.has_exact_attempts;
+    if needs_note || notes.losses.total() > 0 {
+        state.notes.update(message, |notes| {
+            notes.has_failed_alone |= needs_note;
+            notes.losses = Losses::default();
+        });
+    }
+}

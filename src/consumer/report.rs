@@ -1,0 +1,178 @@
+//! Counts, logs and emits the result of each message.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::control::{Control, State};
+use super::event::ConsumerEvent;
+use super::in_flight::{InFlight, Notes};
+use super::log::LOG;
+use super::progress::StallReason;
+use super::scheduler::Scheduler;
+use super::verdict::Verdict;
+use crate::error::{Chain, Error, ErrorKind, Result, catch_async};
+use crate::handler::{CallEvent, HandlerError, Outcome, emit};
+use crate::source::crashes::Losses;
+use crate::source::{Nack, Settlement};
+use crate::warnings::limited_error;
+
+/// A message from further in the future has a wrong time, such as milliseconds in place of seconds.
+const MAX_SKEW: Duration = Duration::from_secs(60);
+
+/// Messages whose settlements have started together.
+pub(super) struct Settling {
+    pub(super) messages: Vec<Box<InFlight>>,
+    pub(super) results: BoxFuture<'static, Vec<Result<()>>>,
+}
+
+/// Waits for settlements, so that workers need not. Runs until all workers have ended and all settlements are reported.
+pub(super) async fn run(control: Arc<Control>, mut started: UnboundedReceiver<Settling>) {
+    let mut settling = FuturesUnordered::new();
+    let wait = |Settling { messages, results }| async { (messages, catch_async("settle", results).await) };
+    loop {
+        tokio::select! {
+            biased;
+            Some((messages, results)) = settling.next() => settled(&control, Vec::as_slice(&messages), results),
+            Some(next) = started.recv() => settling.push(wait(next)),
+            else => return,
+        }
+    }
+}
+
+/// Reports the end of settlements. Then the next messages of their keys can start.
+pub(super) fn settled(control: &Control, messages: &[Box<InFlight>], results: Result<Vec<Result<()>>>) {
+    let mut results = results.unwrap_or_else(|panic| vec![Err(panic); messages.len()]);
+    let missing = || {
+        Error::new(ErrorKind::Other, "ack").with_message(
+            "the source's `ack_batch` returned too few results; it must return one for each receipt",
+        )
+    };
+    results.resize_with(messages.len(), || Err(missing()));
+    report(control, messages, &results, Scheduler::leave);
+}
+
+/// Counts messages in one step with a `change` of the scheduler for each. Then logs them, and emits their events.
+pub(super) fn report(
+    control: &Control,
+    messages: &[Box<InFlight>],
+    results: &[Result<()>],
+    change: fn(&mut Scheduler, &InFlight),
+) {
+    let now = control.update(|state, now| {
+        for (in_flight, result) in messages.iter().zip(results) {
+            change(&mut state.scheduler, in_flight);
+            update_notes(in_flight, result, state);
+            count(in_flight, result, state);
+            watch(in_flight, result, state, now);
+        }
+        now
+    });
+    for (in_flight, result) in messages.iter().zip(results) {
+        let Control { queue, source, log, warnings, .. } = control;
+        let InFlight { message, call, verdict, .. } = &**in_flight;
+        log.settled(&**source, message, &verdict.settlement, result, call.has_summary);
+        if let Some((failure, nack)) = verdict.failure.as_ref().zip(verdict.returning()) {
+            log.failed(message, failure, nack.delay());
+        }
+        if !control.on_event.is_empty() && !emit(&control.on_event, &event(control, in_flight, result, now)) {
+            limited_error!(
+                warnings.on_event_panics, now, target: LOG, queue = &**queue,
+                "an `on_event` function panicked; the panic was caught, and does not affect the message"
+            );
+        }
+    }
+}
+
+fn event(control: &Control, in_flight: &InFlight, result: &Result<()>, now: Instant) -> ConsumerEvent {
+    let InFlight { message, since, call, verdict, place, .. } = in_flight;
+    let (routes, times) = (control.routes.as_deref(), (call.began, call.ended));
+    let of_call = |record| {
+        CallEvent::new(control.handler_name(place.route), message, record, verdict.outcome.clone(), times)
+    };
+    ConsumerEvent {
+        kind: in_flight.kind(routes).cloned(),
+        route: routes.map(|routes| routes.kind(place.route).cloned().unwrap_or_else(|| "other".into())),
+        call: call.record.clone().map(of_call),
+        queue: Arc::clone(&control.queue),
+        message: message.clone(),
+        outcome: verdict.outcome.clone(),
+        settlement: verdict.settlement.clone(),
+        settle_error: result.clone().err(),
+        waited: waited(control, in_flight, now),
+        handling: call.ended.saturating_duration_since(*since),
+        settling: now.saturating_duration_since(call.ended),
+    }
+}
+
+fn waited(
+    control: &Control,
+    InFlight { message, call, verdict, .. }: &InFlight,
+    now: Instant,
+) -> Option<Duration> {
+    let is_first_call = message.attempt() == 1 && !matches!(verdict.outcome, Outcome::NotCalled);
+    let ready_at = message.ready_at().filter(|_| is_first_call && message.last_error().is_none())?;
+    let began = control.clock.wall().checked_sub(now.saturating_duration_since(call.began))?;
+    match began.duration_since(ready_at) {
+        Ok(waited) => Some(waited),
+        Err(early) => (early.duration() <= MAX_SKEW).then_some(Duration::ZERO),
+    }
+}
+
+/// Counts a loss against its message, or forgets a message that has left the queue.
+fn update_notes(in_flight: &InFlight, result: &Result<()>, State { notes, .. }: &mut State) {
+    match (result, &in_flight.verdict.settlement) {
+        (Err(error), _) if error.kind() == ErrorKind::Stale && in_flight.has_started => {
+            let count = if in_flight.call.is_made { Losses::count_call } else { Losses::count_wait };
+            notes.update(&in_flight.message, |notes| count(&mut notes.losses));
+        }
+        (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. }))
+            if in_flight.notes != Notes::default() =>
+        {
+            notes.remove(&in_flight.message);
+        }
+        _ => {}
+    }
+}
+
+fn count(in_flight: &InFlight, result: &Result<()>, State { stats, .. }: &mut State) {
+    *match (result, &in_flight.verdict.settlement) {
+        (Err(_), _) => &mut stats.not_settled,
+        (Ok(()), Settlement::Ack) => &mut stats.acked,
+        (Ok(()), Settlement::Nack(Nack::Retry { .. })) => &mut stats.retried,
+        (Ok(()), Settlement::Nack(Nack::DeadLetter { .. })) => &mut stats.dead_lettered,
+        (Ok(()), Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. })) => {
+            &mut stats.requeued
+        }
+    } += 1;
+}
+
+/// Passes the meaning of a result for the progress to the stall detector.
+fn watch(in_flight: &InFlight, result: &Result<()>, State { stalls, .. }: &mut State, now: Instant) {
+    let Verdict { outcome, settlement, .. } = &in_flight.verdict;
+    let nack = match (result, outcome, settlement) {
+        // This says nothing about a handler that hangs, or about the key that it holds.
+        (Err(error), ..) if error.kind() == ErrorKind::Stale => return,
+        (_, Outcome::NotCalled, Settlement::Nack(Nack::RequeueNow { .. })) => return,
+        (Err(error), ..) => {
+            return stalls.note_setback(StallReason::Source, Chain(error).to_string(), Duration::ZERO, now);
+        }
+        (Ok(()), _, Settlement::Ack) => None,
+        (Ok(()), _, Settlement::Nack(nack)) => Some(nack),
+    };
+    stalls.note_movement(now);
+    let Some(nack) = nack else { return stalls.note_finished_message() };
+    let reason = match (outcome, nack) {
+        (_, Nack::DeadLetter { .. }) => return stalls.note_finished_message(),
+        (Outcome::Failed(HandlerError::CircuitOpen { .. }), _) => StallReason::CircuitOpen,
+        _ if in_flight.circles() => StallReason::Requeued,
+        // The program has chosen to wait, or the detector has counted a failure at the end of the call.
+        _ => return,
+    };
+    let delay = if let Nack::RequeueAfter { delay, .. } = nack { *delay } else { Duration::ZERO };
+    stalls.note_setback(reason, nack.cause().to_string(), delay, now);
+}

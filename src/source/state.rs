@@ -1,0 +1,115 @@
+//! The value that an engine shows to its consumer or stream. In the other direction, it gets a [`Prefetch`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::{Capabilities, Destination, KeyFacts, MessageSource, Prefetch, RetryLimits};
+use crate::broker::QueueStats;
+use crate::error::Result;
+use crate::message::Message;
+
+/// The consumer group of a source that names none.
+const DEFAULT_GROUP: &str = "windlass";
+
+/// All that an engine knows about its queue. Other crates cannot name it.
+///
+/// The engine keeps it current, and notifies its watchers if the lease, the blockage or `are_keys_blocking` changes.
+#[derive(Clone)]
+#[allow(missing_debug_implementations, unnameable_types)]
+pub struct SourceState {
+    pub(crate) capabilities: Capabilities,
+    pub(crate) keys: KeyFacts,
+    /// True while the broker has only messages that wait for their keys.
+    pub(crate) are_keys_blocking: bool,
+    pub(crate) has_single_consumer: bool,
+    pub(crate) retry_limits: RetryLimits,
+    pub(crate) prefetch: Prefetch,
+    /// True while retries wait in this process, because the broker has refused them.
+    pub(crate) holds_retries: bool,
+    /// Set by a look at the broker, until the next one or until messages arrive.
+    pub(crate) blockage: Option<Blockage>,
+    /// Returns the place to which a message has gone that was just dead-lettered.
+    pub(crate) dead_letter_destination: Arc<dyn Fn(&Message) -> Destination + Send + Sync>,
+
+    // The broker that opens the source sets these, before the first `receive`.
+    /// `None` for the default group.
+    pub(crate) group: Option<Arc<str>>,
+    pub(crate) discards_dead_letters: bool,
+    pub(crate) read_stats: Option<ReadStats>,
+}
+
+/// Asks the broker for the number of messages in the queue of a source.
+pub(crate) type ReadStats = Arc<dyn Fn() -> BoxFuture<'static, Result<QueueStats>> + Send + Sync>;
+
+/// The reason why a source gets no messages although its fetches succeed.
+#[derive(Clone)]
+pub(crate) struct Blockage {
+    pub(crate) cause: String,
+    pub(crate) since: Instant,
+}
+
+impl SourceState {
+    /// Returns the state of a plain queue.
+    pub(crate) fn new(capabilities: Capabilities) -> Self {
+        Self {
+            capabilities,
+            keys: KeyFacts::default(),
+            are_keys_blocking: false,
+            has_single_consumer: false,
+            retry_limits: RetryLimits::default(),
+            prefetch: Prefetch::default(),
+            holds_retries: false,
+            blockage: None,
+            dead_letter_destination: Arc::new(|_| Destination::Unknown),
+            group: None,
+            discards_dead_letters: false,
+            read_stats: None,
+        }
+    }
+
+    /// Returns the current state of a source. One without an engine has a plain queue.
+    pub(crate) fn of(source: &dyn MessageSource) -> Self {
+        engine_state(source).map_or_else(|| Self::new(source.capabilities()), |state| state.borrow().clone())
+    }
+
+    /// Returns true if later messages must not overtake a requeued one.
+    pub(crate) fn has_order(&self) -> bool {
+        self.capabilities.partitioned || self.has_single_consumer || self.prefetch.ordered
+    }
+
+    /// Returns true for a keyed queue whose single active consumer keeps the order.
+    ///
+    /// The broker then takes back no message by itself. But each deploy counts as a crash for all that the consumer holds.
+    pub(crate) fn is_keyed_by_single_consumer(&self) -> bool {
+        self.keys.is_left_to_consumer && self.has_single_consumer
+    }
+
+    pub(crate) fn set_group(&mut self, group: &str) {
+        self.group = (group != DEFAULT_GROUP).then(|| group.into());
+    }
+}
+
+/// Returns the source behind all wrappers.
+pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
+    source.inner_source().map_or(source, innermost)
+}
+
+/// Returns the state of the engine behind all wrappers, if there is one.
+pub(crate) fn engine_state(source: &dyn MessageSource) -> Option<&watch::Sender<SourceState>> {
+    innermost(source).watched_state()
+}
+
+/// Lets the broker that has opened a source add what only it knows.
+pub(crate) fn describe(source: &dyn MessageSource, add: impl FnOnce(&mut SourceState)) {
+    if let Some(state) = engine_state(source) {
+        state.send_modify(add);
+    }
+}
+
+/// Returns the keys of the queue of a source, without a copy of its whole state.
+pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
+    engine_state(source).map(|state| state.borrow().keys).unwrap_or_default()
+}
