@@ -38,7 +38,6 @@ mod prefetch;
 mod probes;
 mod profile;
 mod publisher;
-mod recovery;
 mod renewal;
 mod requeues;
 mod returns;

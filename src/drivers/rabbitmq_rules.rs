@@ -5,10 +5,10 @@ mod count;
 pub(crate) mod declaration;
 mod delivery_limit;
 mod history;
-pub(crate) mod own_calls;
 mod properties;
 pub(crate) mod pushed;
 mod requeued;
+pub(crate) mod restorer;
 pub(crate) mod url;
 mod wait;
 

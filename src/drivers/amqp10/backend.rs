@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use super::binder::Binder;
 use super::browse;
 use super::checks::Checks;
-use super::connection::Server;
-use super::description::arguments_for;
-use super::disconnects::Disconnects;
+use super::connection::{LOG, Server};
+use super::declarer::Declarer;
+use super::description::new_queue;
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
 use super::exclusive::{self, Claims, Exclusive};
 use super::in_order::InOrder;
-use super::management::Management;
+use super::management::{Exchange, Management};
 use super::publisher::Publisher;
-use super::restorer::Restorer;
 use super::subscription::{Purpose, Subscription};
 use super::topic::TopicExchange;
 use crate::broker::{Backend, Binding, BrokerFacts, Publish, QueueStats, Routed, Survey, View, Visitor};
@@ -25,17 +25,20 @@ use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
+use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions};
+use crate::topology::BindingSpec;
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
     publisher: Arc<Publisher>,
     claims: Arc<Claims>,
     restorer: Arc<Restorer>,
+    restorer_task: Arc<AbortOnDropHandle<()>>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
 }
@@ -45,8 +48,10 @@ impl Amqp10Backend {
         let server = Arc::new(server);
         let publisher = Arc::new(Publisher::new(Arc::clone(&server)));
         let claims = Arc::default();
-        let restorer = Arc::new(Restorer::new(Arc::clone(&server), Arc::clone(&claims)));
-        Self { server, publisher, claims, restorer, closing: TaskTracker::new() }
+        let declarer = Arc::new(Declarer { server: Arc::clone(&server), claims: Arc::clone(&claims) });
+        let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
+        let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())));
+        Self { server, publisher, claims, restorer, restorer_task, closing: TaskTracker::new() }
     }
 
     fn manage(&self, operation: &'static str) -> Management<'_> {
@@ -63,7 +68,8 @@ impl Amqp10Backend {
             has_claimed: false.into(),
             exchange: TopicExchange::default(),
             restorer: Arc::clone(&self.restorer),
-            disconnects: Arc::new(Disconnects::new(Arc::clone(&self.server.dialer))),
+            _restorer_task: Arc::clone(&self.restorer_task),
+            registration: None.into(),
             closing: if purpose == Purpose::Browse { self.closing.clone() } else { TaskTracker::new() },
             purpose,
         })
@@ -89,9 +95,9 @@ impl Backend for Amqp10Backend {
     fn source<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
             let subscription = self.subscription(view, Purpose::Consume);
+            *subscription.registration.lock() = Some(self.restorer.register(&subscription.queue)?);
             let driver = self.driver(Arc::clone(&subscription));
             let source = Engine::open(driver, Arc::new(SystemClock)).await?;
-            self.restorer.add_source(&subscription.queue, &subscription.disconnects);
             let is_single = subscription.checks.read(Declaration::has_single_consumer) == Some(true);
             let source: Arc<dyn MessageSource> =
                 if is_single { Arc::new(InOrder::new(source)) } else { Arc::new(source) };
@@ -109,6 +115,7 @@ impl Backend for Amqp10Backend {
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            self.restorer.prepare_creation(queue).await?;
             // Declares only missing queues, so that existing ones need no permission.
             let mut node = self.manage("create queue");
             let dead_letters = dead_letter_queue(queue);
@@ -117,7 +124,8 @@ impl Backend for Amqp10Backend {
                 match node.describe(name).await {
                     Ok(found) => {
                         found.check_type(&SourceOptions::default())?;
-                        self.restorer.add_queue(name, found.own_arguments());
+                        self.restorer
+                            .with_record(|record| record.calls.add_queue(name, found.own_settings()));
                     }
                     Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
                     Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
@@ -126,16 +134,10 @@ impl Backend for Amqp10Backend {
                     Err(error) => return Err(error),
                 }
             }
-            // Once this call has recreated a lost queue, nothing would show that its bindings are missing.
-            if missing.contains(&queue)
-                && self.restorer.unverified().contains(queue)
-                && self.restorer.restore(queue).await?
-            {
-                missing.retain(|name| *name != queue);
-            }
             for name in missing {
-                let has_own_settings = node.declare(name, arguments_for(name)).await?;
-                self.restorer.add_queue(name, has_own_settings.then(|| arguments_for(name)));
+                let settings = new_queue(name);
+                let own_settings = node.declare(&settings).await?.then_some(settings);
+                self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
             }
             Ok(())
         })
@@ -224,12 +226,31 @@ impl Backend for Amqp10Backend {
         Box::pin(async move { self.publisher.publish_to(exchange, key, &message).await })
     }
 
-    fn bind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.restorer.bind(binding))
+    fn bind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut binder = Binder { node: &mut self.manage("bind"), queue, claim: self.claims.slot(queue) };
+            let declared = binder.bind(exchange, pattern).await?;
+            self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
+            let is_known = self.restorer.with_record(|record| record.calls.owns_exchange(exchange).is_some());
+            let found = match declared {
+                Some(found) => found,
+                // Asks once, because the broker logs each conflict and each refusal.
+                None if is_known => return Ok(()),
+                None => binder.node.declare_exchange(exchange, "topic").await?,
+            };
+            self.restorer
+                .with_record(|record| record.calls.add_exchange(exchange, matches!(found, Exchange::Own)));
+            Ok(())
+        })
     }
 
-    fn unbind<'a>(&'a self, binding: Binding<'a>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.restorer.unbind(binding))
+    fn unbind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.restorer.forget_binding(&BindingSpec::queue(queue, exchange, pattern)).await;
+            let mut binder =
+                Binder { node: &mut self.manage("unbind"), queue, claim: self.claims.slot(queue) };
+            binder.unbind(exchange, pattern).await
+        })
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
@@ -257,6 +278,7 @@ impl Backend for Amqp10Backend {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.restorer_task.abort();
             self.publisher.close();
             self.closing.close();
             self.closing.wait().await;

@@ -10,14 +10,14 @@ use super::receiver::Slot;
 use super::request::{Request, Response, map};
 use crate::error::{Error, ErrorKind, Result};
 
-pub(super) struct Binder<'a> {
-    pub(super) node: Management<'a>,
+pub(super) struct Binder<'a, 'server> {
+    pub(super) node: &'a mut Management<'server>,
     pub(super) queue: &'a str,
     /// The link of the source that has claimed the queue, if it belongs to this broker.
     pub(super) claim: Option<Arc<Slot>>,
 }
 
-impl Binder<'_> {
+impl Binder<'_, '_> {
     /// Returns false if the exchange is missing. Needs no permission to configure it.
     pub(super) async fn try_bind(&mut self, exchange: &str, pattern: &str) -> Result<bool> {
         names::check_key(self.node.operation, pattern)?;

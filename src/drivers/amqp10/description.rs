@@ -3,13 +3,14 @@
 use fe2o3_amqp::types::primitives::Value;
 
 use super::message::read_value;
-use crate::drivers::contract::facts::amqp::DELIVERY_LIMIT;
+use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Depth;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue};
 use crate::source::SourceOptions;
+use crate::topology::QueueSpec;
 
 const EXCHANGE: &str = "x-dead-letter-exchange";
 const ROUTING_KEY: &str = "x-dead-letter-routing-key";
@@ -18,21 +19,14 @@ const ROUTING_KEY: &str = "x-dead-letter-routing-key";
 const AT_LEAST_ONCE: [(&str, &str); 2] =
     [("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")];
 
-pub(super) type Arguments = Vec<(&'static str, Value)>;
-
-/// Returns the arguments that `create_queue` sets over both protocols.
-fn common_arguments() -> Arguments {
-    vec![("x-queue-type", "quorum".into()), ("x-delivery-limit", Value::Long(DELIVERY_LIMIT))]
-}
-
-/// Returns the arguments for a new queue. The broker moves its dead letters to `<queue>.dlq`, and loses none.
-pub(super) fn arguments_for(queue: &str) -> Arguments {
-    let mut arguments = common_arguments();
-    if !is_dead_letter_queue(queue) {
-        arguments.extend([(EXCHANGE, "".into()), (ROUTING_KEY, dead_letter_queue(queue).into())]);
-        arguments.extend(AT_LEAST_ONCE.map(|(name, value)| (name, value.into())));
+/// Returns the settings for a new queue. The broker moves its dead letters to `<queue>.dlq`, and loses none.
+pub(super) fn new_queue(name: &str) -> QueueSpec {
+    let queue = standard_queue(name);
+    if is_dead_letter_queue(name) {
+        return queue;
     }
-    arguments
+    let queue = queue.argument(EXCHANGE, "").argument(ROUTING_KEY, dead_letter_queue(name));
+    AT_LEAST_ONCE.into_iter().fold(queue, |queue, (name, value)| queue.argument(name, value))
 }
 
 /// A queue, as the broker describes it.
@@ -97,12 +91,12 @@ impl Description {
         Err(Error::new(ErrorKind::Unsupported, "find queue").with_message(text))
     }
 
-    /// Returns the arguments of the queue if it is exactly as `create_queue` declares it, over either protocol.
-    pub(super) fn own_arguments(&self) -> Option<Arguments> {
+    /// Returns the settings of the queue if it is exactly as `create_queue` declares it, over either protocol.
+    pub(super) fn own_settings(&self) -> Option<QueueSpec> {
         let found = &self.declaration.arguments;
-        [arguments_for(&self.name), common_arguments()].into_iter().find(|own| {
-            own.len() == found.len()
-                && own.iter().all(|(name, value)| found.get(name) == Some(&read_value(value.clone())))
+        [new_queue(&self.name), standard_queue(&self.name)].into_iter().find(|own| {
+            own.arguments.len() == found.len()
+                && own.arguments.iter().all(|(name, value)| found.get(name) == Some(value))
         })
     }
 

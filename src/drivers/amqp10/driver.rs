@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::connection::{LOG, from_queue};
-use super::description::arguments_for;
+use super::description::new_queue;
 use super::errors::in_alarm;
 use super::exclusive::{self, Exclusive, Retry, WaitQueues};
 use super::link::{Link, Token};
@@ -223,7 +223,7 @@ impl Settling<'_> {
         let mut published = self.driver.publisher.publish_copy(&name, copy).await;
         if may_create && published.as_ref().is_err_and(is_missing) {
             let create = || async {
-                Management::new(server, "dead-letter").declare(&name, arguments_for(&name)).await.map(drop)
+                Management::new(server, "dead-letter").declare(&new_queue(&name)).await.map(drop)
             };
             self.created.get_or_init(create).await.clone()?;
             published = self.driver.publisher.publish_copy(&name, copy).await;
@@ -280,14 +280,14 @@ impl Driver for Amqp10Driver {
         let Subscription { server, queue, options, checks, purpose, restorer, .. } = &*self.subscription;
         // Without a link, the queue may be missing or have another owner.
         let has_link = self.receiver.current().is_some();
-        let restored = if has_link { restorer.restore_bindings(queue).await } else { Ok(()) };
+        let restored = if has_link { restorer.check_bindings(queue) } else { Ok(()) };
         let mut findings = match purpose {
             Purpose::Consume => checks.look(request, server, View { queue, options }).await?,
             _ => Findings::default(),
         };
         // A claim loses its bindings with its link.
         findings.is_provisional |=
-            !has_link && (*purpose != Purpose::Consume || restorer.lacks_bindings(queue));
+            !has_link && (*purpose != Purpose::Consume || restorer.is_restoring(queue));
         restored.map(|()| findings)
     }
 
@@ -376,9 +376,9 @@ impl Driver for Amqp10Driver {
 
     async fn close(&self) -> Result<()> {
         let receiver = self.receiver.close();
-        self.subscription.restorer.remove_source(&self.subscription.disconnects);
+        drop(self.subscription.registration.lock().take());
         if self.subscription.purpose == Purpose::Own(Exclusive::Claim) {
-            self.subscription.restorer.forget_claim(self.queue_name());
+            self.subscription.restorer.release(self.queue_name());
         }
         let link = receiver.as_ref().and_then(|receiver| receiver.slot.lock().take());
         let closed = match link.zip(receiver) {

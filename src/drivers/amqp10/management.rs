@@ -6,8 +6,9 @@ use fe2o3_amqp::types::performatives::Attach;
 use fe2o3_amqp::types::primitives::Value;
 
 use super::connection::{Server, in_time};
-use super::description::{Arguments, Description};
+use super::description::Description;
 use super::errors::{forbidden, in_alarm, is_forbidden, lost};
+use super::message::write_value;
 use super::names;
 use super::request::{Request, Response, attach_to_node, map};
 use super::wire::{Session, receiving, sending};
@@ -15,6 +16,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq_rules::{Counter, Depth, Wait, count_reliably, unanswered};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
+use crate::topology::QueueSpec;
 
 /// The handle of the link that tests a permission. Requests have 0, and responses 1.
 const PROBE: u32 = 2;
@@ -106,11 +108,13 @@ impl<'a> Management<'a> {
         }
     }
 
-    /// Creates a quorum queue. Returns false if it exists with other settings.
-    pub(super) async fn declare(&mut self, queue: &str, arguments: Arguments) -> Result<bool> {
-        let body = map([("durable", true.into()), ("arguments", map(arguments))]);
-        match self.request("PUT", names::queue(queue), body).await?.body(self.operation) {
-            Err(refused) if !self.exists(queue).await? => Err(refused),
+    /// Creates a durable queue. Returns false if it exists with other settings.
+    pub(super) async fn declare(&mut self, queue: &QueueSpec) -> Result<bool> {
+        let arguments = queue.arguments.iter().map(|(name, value)| Ok((name, write_value(name, value)?)));
+        let body =
+            map([("durable", true.into()), ("arguments", map(arguments.collect::<Result<Vec<_>>>()?))]);
+        match self.request("PUT", names::queue(&queue.name), body).await?.body(self.operation) {
+            Err(refused) if !self.exists(&queue.name).await? => Err(refused),
             declared => Ok(declared.is_ok()),
         }
     }

@@ -357,7 +357,7 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     Some(message.with_metadata(own))
 }
 
-fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
+pub(super) fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
     // The broker cannot read NaN and infinity, and would end the session.
     let finite = |number: f64| match number.is_finite() {
         true => Ok(()),

@@ -13,7 +13,6 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::connection::{LOG, in_time, report_end};
 use super::description::Description;
-use super::disconnects::Disconnects;
 use super::errors::{cut_off, lost};
 use super::exclusive::Exclusive;
 use super::link::Link;
@@ -65,17 +64,15 @@ impl Receiver {
             link: Mutex::new(Some(link)),
             queued: Notify::new(),
             watch,
-            disconnects: Arc::clone(&subscription.disconnects),
             closing: closing.clone(),
             runtime: Handle::current(),
         });
         if *purpose == Purpose::Own(Exclusive::Claim) {
             subscription.claims.add(queue, &slot);
             if subscription.has_claimed.swap(true, Ordering::Relaxed) {
-                restorer.note_lost_bindings(queue);
+                restorer.note_reclaimed(queue);
             } else {
-                // The name was free, so earlier calls were about another queue.
-                restorer.forget_queue(queue).await;
+                restorer.add_claim(queue);
             }
         }
         let task =
@@ -83,9 +80,9 @@ impl Receiver {
         let description = description.map(OnceLock::from).unwrap_or_default();
         let receiver = Self { slot, description, _task: AbortOnDropHandle::new(task) };
         if purpose.has_bindings()
-            && let Err(error) = restorer.restore_bindings(queue).await
+            && let Err(error) = restorer.catch_up().await
         {
-            // Other messages must not wait for it. The next look tries again, and reports the error.
+            // Other messages must not wait for it. The task of the restorer goes on.
             tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot restore a binding yet");
         }
         Ok(receiver)
@@ -98,7 +95,6 @@ pub(super) struct Slot {
     /// Wakes the background task.
     queued: Notify,
     watch: Option<Watch>,
-    disconnects: Arc<Disconnects>,
     closing: TaskTracker,
     runtime: Handle,
 }
@@ -113,9 +109,6 @@ impl Slot {
         let mut slot = self.lock();
         let Some(link) = &mut *slot else { return Err(Error::new(ErrorKind::Disconnected, "receive")) };
         work(link).map_err(|error| {
-            if error.kind() == ErrorKind::NotFound {
-                self.disconnects.clear();
-            }
             *slot = None;
             drop(slot); // before the function of the user runs
             self.watch.iter().for_each(|watch| report_end(watch, &error));

@@ -5,17 +5,17 @@ use std::sync::atomic::AtomicBool;
 
 use futures::TryFutureExt;
 use futures::future::try_join;
-use tokio_util::task::TaskTracker;
+use parking_lot::Mutex;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::checks::Checks;
 use super::connection::{Server, from_queue, in_time};
 use super::description::Description;
-use super::disconnects::Disconnects;
 use super::exclusive::{self, Claims, Exclusive};
 use super::link::Link;
 use super::management::Management;
-use super::restorer::Restorer;
 use super::topic::TopicExchange;
+use crate::drivers::rabbitmq_rules::restorer::{Registration, Restorer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 use crate::source::SourceOptions;
@@ -49,7 +49,10 @@ pub(super) struct Subscription {
     pub(super) has_claimed: AtomicBool,
     pub(super) exchange: TopicExchange,
     pub(super) restorer: Arc<Restorer>,
-    pub(super) disconnects: Arc<Disconnects>,
+    /// A source can outlive its backend.
+    pub(super) _restorer_task: Arc<AbortOnDropHandle<()>>,
+    /// Set while a consumer is open.
+    pub(super) registration: Mutex<Option<Registration>>,
     /// The tasks that close links in the background.
     pub(super) closing: TaskTracker,
 }
@@ -101,19 +104,17 @@ impl Subscription {
 
     /// Opens the link of a consumer. Restores its queue if that is missing after a lost connection.
     async fn restore_and_consume(&self) -> Result<(Link, Address, Option<Description>)> {
-        let error = match self.consume().await {
-            Ok(opened) => return Ok(opened),
-            Err(error) => error,
-        };
-        // A missing virtual host is `NotFound`, too.
-        if error.kind() == ErrorKind::NotFound
-            && error.operation() != "connect"
-            && self.disconnects.any()
-            && self.restorer.restore(&self.queue).await?
-        {
-            return self.consume().await;
+        let may_be_lost = self.restorer.is_restoring(&self.queue);
+        match self.consume().await {
+            // A missing virtual host is `NotFound`, too.
+            Err(error)
+                if may_be_lost && error.kind() == ErrorKind::NotFound && error.operation() != "connect" =>
+            {
+                self.restorer.prepare_queue(&self.queue).await?;
+                self.consume().await
+            }
+            opened => opened,
         }
-        Err(error)
     }
 
     async fn consume(&self) -> Result<(Link, Address, Option<Description>)> {
@@ -122,7 +123,7 @@ impl Subscription {
         // Both connections open at once, because each takes several round trips.
         let connect = node.connect().map_err(|error| self.fail_connect(error));
         let ((link, host), ()) = try_join(self.attach(), connect).await?;
-        self.disconnects.clear();
+        self.restorer.note_found(queue);
         // Asks after attaching, because the link ends if the queue is deleted and created again.
         let description = node.try_describe(queue).await?;
         description.iter().try_for_each(|found| found.check_type(options))?;
@@ -131,7 +132,7 @@ impl Subscription {
 
     /// Notes a failed connect. A failed attach does not count, because a queue that is being deleted can cause one.
     fn fail_connect(&self, error: Error) -> Error {
-        self.disconnects.note_failed_connect();
+        self.restorer.note_failed_connect(&self.queue);
         self.name_queue(error)
     }
 

@@ -31,7 +31,7 @@ impl TopicExchange {
         // Each connection takes a new name, because the broker may still keep the queue of the lost one.
         let queue = format!("{}.{}", subscriber_stem(topic), &Uuid::new_v4().simple().to_string()[..12]);
         let description = node.declare_exclusive(&queue).await?;
-        let mut binder = Binder { node, queue: &queue, claim: None };
+        let mut binder = Binder { node: &mut node, queue: &queue, claim: None };
         if self.is_foreign.load(Ordering::Relaxed) {
             // Fails while the exchange is missing, so that asking for its type does not create it.
             binder.bind_existing(topic, "").await?;
@@ -48,6 +48,6 @@ impl TopicExchange {
             Exchange::Forbidden(error) => return Err(error),
         };
         binder.bind_existing(topic, key).await?;
-        Ok((binder.node.into_session().await?, description))
+        Ok((node.into_session().await?, description))
     }
 }

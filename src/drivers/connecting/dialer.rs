@@ -138,7 +138,7 @@ impl Dialer {
     }
 
     /// Returns once a connection has been lost since the last return. For a single waiter.
-    #[cfg(feature = "rabbitmq")]
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
     pub(crate) async fn next_loss(&self) {
         self.has_lost.notified().await;
     }

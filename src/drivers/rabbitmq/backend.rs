@@ -74,15 +74,15 @@ impl RabbitBackend {
     /// Declares an auto-delete exchange again if it has gone with its last binding.
     async fn publish_to_exchange(&self, exchange: &str, target: Target<'_>, message: &Message) -> Result<()> {
         check("publish", exchange)?;
-        let Client { consuming, publisher, recovery, .. } = &*self.client;
+        let Client { consuming, publisher, restorer, .. } = &*self.client;
         let mut published = publisher.publish(target, message).await;
         if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
-            && recovery.may_be_unused(exchange)
+            && restorer.may_be_unused(exchange)
         {
             let prepared = within(
                 &SystemClock,
                 consuming.publish_timeout(),
-                Box::pin(recovery.prepare_exchange(exchange)),
+                Box::pin(restorer.prepare_exchange(exchange)),
             );
             prepared.await.ok_or_else(|| missing_exchange("publish", exchange))??;
             published = publisher.publish(target, message).await;
@@ -96,7 +96,7 @@ impl RabbitBackend {
     /// Returns the settings of an exclusive queue from a topology.
     fn exclusive_queue(&self, queue: &str) -> Option<QueueSpec> {
         self.client
-            .recovery
+            .restorer
             .with_record(|record| record.queue(queue).filter(|found| found.exclusive).cloned())
     }
 }
@@ -119,7 +119,7 @@ impl Backend for RabbitBackend {
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
             check_source("open", queue, options)?;
-            self.client.recovery.prepare_queue(queue).await?;
+            self.client.restorer.prepare_queue(queue).await?;
             let (profile, access) = match self.exclusive_queue(queue) {
                 Some(spec) => (Profile::exclusive(declaration_of(&spec)), Access::Declared(spec)),
                 None => (inspect(&self.client, "open", queue).await?, Access::Shared),
@@ -302,7 +302,7 @@ impl Backend for RabbitBackend {
     fn declare<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             topology.names().try_for_each(|name| (BrokerKind::RABBITMQ.facts.check_name)(DECLARE, name))?;
-            self.client.recovery.declare(topology).await
+            self.client.declare_topology(topology).await
         })
     }
 
@@ -358,15 +358,15 @@ impl Backend for RabbitBackend {
                 return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
             }
             let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
-            self.client.recovery.add_claim(queue);
+            self.client.restorer.add_claim(queue);
             Ok(source)
         })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Client { consuming, probes, publisher, recovery_task, .. } = &*self.client;
-            recovery_task.abort();
+            let Client { consuming, probes, publisher, restorer_task, .. } = &*self.client;
+            restorer_task.abort();
             futures::join!(consuming.close(), probes.close(), publisher.close());
         })
     }

@@ -42,7 +42,7 @@ pub(super) async fn inspect_again(
     queue: &str,
     known: Option<&Profile>,
 ) -> Result<Profile> {
-    let first_guess = declaration_of(&client.recovery.with_record(|record| record.own_settings(queue)));
+    let first_guess = declaration_of(&client.restorer.with_record(|record| record.own_settings(queue)));
     Inspector { client, operation, queue, first_guess }.run(known).await
 }
 
@@ -74,7 +74,7 @@ impl Inspector<'_> {
 
     async fn profile(&self, known: Option<&Profile>) -> Result<Profile> {
         let declared =
-            self.client.recovery.with_record(|record| record.queue(self.queue).map(declaration_of));
+            self.client.restorer.with_record(|record| record.queue(self.queue).map(declaration_of));
         let expected = known.and_then(|known| known.declaration.as_ref()).or(declared.as_ref());
         let declaration = self.declaration(expected).await?;
         let version = self.client.consuming.version();
@@ -117,7 +117,7 @@ impl Inspector<'_> {
     ///
     /// No guard is possible here, so a queue that was deleted since the look-up a moment ago would be created again.
     async fn usual_declaration(&self) -> Result<Option<Declaration>> {
-        let declared = self.client.recovery.with_record(|record| record.queue(self.queue).cloned());
+        let declared = self.client.restorer.with_record(|record| record.queue(self.queue).cloned());
         let usual = [
             standard_queue(self.queue),
             QueueSpec::new(self.queue),

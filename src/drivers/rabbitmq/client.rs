@@ -12,13 +12,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::channel::Channel;
 use super::connection::Connection;
+use super::declarer::Declarer;
 use super::errors::{classify, lacks_permission};
 use super::probes::Probes;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
-use super::recovery::Recovery;
 use super::wait_queues::FirstConfirms;
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::rabbitmq_rules::restorer::Restorer;
 use crate::drivers::rabbitmq_rules::{Counter, Depth, count_reliably};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -31,8 +32,9 @@ pub(super) struct Client {
     pub(super) consuming: Arc<Connection>,
     pub(super) probes: Probes,
     pub(super) publisher: Publisher,
-    pub(super) recovery: Arc<Recovery>,
-    pub(super) recovery_task: AbortOnDropHandle<()>,
+    pub(super) declarer: Arc<Declarer>,
+    pub(super) restorer: Arc<Restorer>,
+    pub(super) restorer_task: AbortOnDropHandle<()>,
     /// The existing queues with other settings that `create_queue` has accepted. The broker logs each step of an
     /// inspection, so their sources start from these results.
     pub(super) accepted: Mutex<HashMap<String, Profile>>,

@@ -1,40 +1,53 @@
-//! Creates and removes the queues and bindings that have the settings of windlass, and notes them for the recovery.
+//! Creates and removes queues, exchanges and bindings, and notes them for the restorer.
 
 use super::LOG;
 use super::channel::Channel;
 use super::checks::inspect_after;
 use super::client::{COMMAND_LIMIT, Client};
-use super::declarer::{Session, Via};
+use super::declarer::Session;
 use super::difference::{Difference, is_conflict};
 use super::errors::lacks_permission;
 use super::message::{short, write_table};
-use super::object::Object;
 use super::profile::Profile;
 use crate::broker::Binding;
 use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, unsuitable};
 use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Wait;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
+use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::HeaderValue;
 use crate::queue::dead_letter_queue;
-use crate::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
 
 const CREATE: &str = "create queue";
 
 impl Client {
     pub(super) fn session(&self, operation: &'static str) -> Session<'_> {
-        self.recovery.declarer.session(operation, COMMAND_LIMIT)
+        self.declarer.session(operation, COMMAND_LIMIT)
     }
 
     /// Returns the connection for declaring a quorum queue. Without a source, no consumer needs protection.
     fn connection_for_quorum_queue(&self) -> Via {
-        if self.recovery.has_sources() { Via::Separate } else { Via::Consuming }
+        if self.restorer.has_sources() { Via::Separate } else { Via::Consuming }
+    }
+
+    /// Declares a topology, and remembers each object that the broker accepts.
+    pub(super) async fn declare_topology(&self, topology: &Topology) -> Result<()> {
+        self.restorer.catch_up().await?;
+        let mut session = self.session(DECLARE);
+        for object in Object::all_of(topology) {
+            let via = self.restorer.connection_for(&object);
+            session.declare(via, &object).await?.map_err(|error| object.explain(error))?;
+            self.restorer.add(object);
+        }
+        session.end().await;
+        Ok(())
     }
 
     /// Creates a queue and its dead-letter queue, or accepts existing ones with other settings.
     pub(super) async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.create_with_dead_letters(self.recovery.with_record(|record| record.own_settings(queue)), |_| {
+        self.create_with_dead_letters(self.restorer.with_record(|record| record.own_settings(queue)), |_| {
             Ok(())
         })
         .await
@@ -48,7 +61,7 @@ impl Client {
             existing.obstacle_to_keys().map_or(Ok(()), |obstacle| Err(unsuitable(queue, obstacle)))
         })
         .await?;
-        self.recovery.with_record(|record| record.keyed.insert(queue.to_owned()));
+        self.restorer.with_record(|record| record.keyed.insert(queue.to_owned()));
         if is_verified { self.mark_keyed(CREATE, queue).await } else { Ok(()) }
     }
 
@@ -58,19 +71,15 @@ impl Client {
         queue: QueueSpec,
         check: impl FnOnce(&Profile) -> Result<()>,
     ) -> Result<()> {
-        // Once this call has recreated a lost queue, nothing would show that its bindings are missing. But the name of a
-        // deleted claim is free, until its own source takes it again.
-        if !self.recovery.with_record(|record| record.is_claimed(&queue.name)) {
-            self.recovery.prepare_queue(&queue.name).await?;
-        }
+        self.restorer.prepare_creation(&queue.name).await?;
         let mut session = self.session(CREATE);
         let existing = self.create_or_inspect(&mut session, &queue).await?;
         existing.as_ref().map(check).transpose()?;
-        self.accept(&queue.name, existing);
+        self.accept(&queue, existing);
 
         let dead_letters = standard_queue(&dead_letter_queue(&queue.name));
         let existing = self.create_or_inspect(&mut session, &dead_letters).await?;
-        self.accept(&dead_letters.name, existing);
+        self.accept(&dead_letters, existing);
         session.end().await;
         Ok(())
     }
@@ -94,9 +103,12 @@ impl Client {
         }
     }
 
-    /// Notes a queue for the recovery, and warns once about the risks of an `existing` one.
-    fn accept(&self, queue: &str, existing: Option<Profile>) {
-        self.recovery.with_record(|record| record.calls.add_queue(queue, existing.is_none()));
+    /// Notes a queue for the restorer, and warns once about the risks of an `existing` one.
+    fn accept(&self, own_settings: &QueueSpec, existing: Option<Profile>) {
+        let queue = own_settings.name();
+        self.restorer.with_record(|record| {
+            record.calls.add_queue(queue, existing.is_none().then(|| own_settings.clone()))
+        });
         let Some(profile) = existing else { return };
         if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
             return;
@@ -136,14 +148,14 @@ impl Client {
 
     pub(super) async fn delete_queue(&self, queue: &str) -> Result<()> {
         self.accepted().remove(queue);
-        self.recovery.forget_queue(queue).await;
+        self.restorer.forget_queue(queue).await;
         let delete = async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
         self.on_channel("delete queue", delete).await?;
         self.unmark_keyed("delete queue", queue).await
     }
 
     pub(super) async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
-        self.recovery.prepare_exchange(exchange).await?;
+        self.restorer.prepare_exchange(exchange).await?;
         self.look_up("bind", queue).await?;
         let binding = Object::Binding(BindingSpec::queue(queue, exchange, pattern));
         let mut session = self.session("bind");
@@ -154,23 +166,23 @@ impl Client {
             }
             bound => bound?,
         }
-        self.recovery.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
+        self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
         self.compare_exchange(&mut session, exchange).await
     }
 
     /// Creates a durable topic exchange, unless a topology has described this one.
     async fn create_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
-        if let Some(described) = self.recovery.with_record(|record| record.exchange(exchange).cloned()) {
+        if let Some(described) = self.restorer.with_record(|record| record.exchange(exchange).cloned()) {
             return session.declare(Via::Separate, &Object::Exchange(described)).await?;
         }
         session.declare(Via::Consuming, &Object::Exchange(ExchangeSpec::topic(exchange))).await??;
-        self.recovery.with_record(|record| record.calls.add_exchange(exchange, true));
+        self.restorer.with_record(|record| record.calls.add_exchange(exchange, true));
         Ok(())
     }
 
     /// Finds out once if an existing exchange has the settings of `bind`. Usually, an earlier process has created it.
     async fn compare_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
-        let is_known = self.recovery.with_record(|record| {
+        let is_known = self.restorer.with_record(|record| {
             record.exchange(exchange).is_some() || record.calls.owns_exchange(exchange).is_some()
         });
         if is_known || exchange.starts_with("amq.") || !Difference::is_safe_for(exchange) {
@@ -178,7 +190,7 @@ impl Client {
         }
         match self.create_exchange(session, exchange).await {
             Err(error) if error.kind() == ErrorKind::Refused => {
-                self.recovery.with_record(|record| record.calls.add_exchange(exchange, false));
+                self.restorer.with_record(|record| record.calls.add_exchange(exchange, false));
                 Ok(())
             }
             compared => compared,
@@ -189,10 +201,10 @@ impl Client {
     pub(super) async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
         let plain = BindingSpec::queue(queue, exchange, pattern);
         self.remove_binding(&plain).await?;
-        for variant in self.recovery.with_record(|record| record.variants_of(&plain)) {
+        for variant in self.restorer.with_record(|record| record.variants_of(&plain)) {
             if let Err(error) = self.remove_binding(&variant).await {
                 // The next call needs its arguments.
-                self.recovery.with_record(|record| record.add(Object::Binding(variant)));
+                self.restorer.with_record(|record| record.add(Object::Binding(variant)));
                 return Err(error);
             }
         }
@@ -200,7 +212,7 @@ impl Client {
     }
 
     async fn remove_binding(&self, binding: &BindingSpec) -> Result<()> {
-        self.recovery.forget_binding(binding).await;
+        self.restorer.forget_binding(binding).await;
         let queue = binding.destination.name().into();
         let arguments = write_table(&binding.arguments)?;
         let unbind = async |channel: &Channel| {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::recovery::Record;
+use crate::drivers::rabbitmq_rules::restorer::Record;
 use crate::message::{HeaderValue, Headers};
 use crate::topology::{Destination, pattern};
 
@@ -89,7 +89,7 @@ fn route(record: &Record, exchange: &str, queue: &str) -> Option<Vec<Destination
 #[cfg(test)]
 mod tests {
     use super::{DeadEnd, Record};
-    use crate::rabbitmq::object::Object;
+    use crate::drivers::rabbitmq_rules::restorer::Object;
     use crate::topology::{BindingSpec, ExchangeSpec, QueueSpec, Topology};
 
     fn billing() -> QueueSpec {

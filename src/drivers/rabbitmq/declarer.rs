@@ -6,37 +6,32 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use lapin::ExchangeKind;
 use lapin::options::ExchangeDeclareOptions;
 use parking_lot::Mutex;
 
 use super::LOG;
-use super::channel::Channel;
+use super::channel::{ANSWER_LIMIT, Channel};
 use super::client::count;
 use super::connection::Connection;
+use super::difference::is_conflict;
 use super::errors::{classify, lacks_permission};
 use super::login::GetConfig;
 use super::message::write_table;
-use super::object::Object;
 use crate::clock::{SystemClock, within};
 use crate::drivers::connecting::dialer::Dialer;
+use crate::drivers::rabbitmq_rules::restorer::{Declared, Object, Protocol, Requests, Via};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
-
-/// The connection on which a declaration runs.
-#[derive(Clone, Copy)]
-pub(super) enum Via {
-    /// The owner of all exclusive queues. No other connection can bind them.
-    Consuming,
-    /// A connection that is open only while a session uses it.
-    Separate,
-}
+use crate::topology::DECLARE;
 
 pub(super) struct Declarer {
-    pub(super) consuming: Arc<Connection>,
+    consuming: Arc<Connection>,
     /// Reports no events, because the loss of the separate connection is no outage.
     dialer: Arc<Dialer>,
     config: GetConfig,
+    /// Open only while a session uses it.
     separate: Mutex<Option<(Arc<Address>, Weak<Connection>)>>,
 }
 
@@ -66,6 +61,17 @@ impl Declarer {
     }
 }
 
+impl Protocol for Declarer {
+    /// A loss is sure to be counted only once its connection has been replaced.
+    fn reconnect(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { self.consuming.host().await.map(drop) })
+    }
+
+    fn requests(&self) -> Box<dyn Requests + '_> {
+        Box::new(self.session(DECLARE, ANSWER_LIMIT))
+    }
+}
+
 /// Declarations that share their channels, so that each takes one round trip.
 pub(super) struct Session<'a> {
     declarer: &'a Declarer,
@@ -81,21 +87,6 @@ impl Session<'_> {
     pub(super) async fn declare(&mut self, via: Via, object: &Object) -> Result<Result<()>> {
         let arguments = write_table(object.arguments())?;
         self.run(via, async |channel: &Channel| object.declare_on(channel, arguments).await).await
-    }
-
-    /// Returns true if the queue is known to be missing.
-    pub(super) async fn lacks_queue(&mut self, via: Via, queue: &str) -> Result<bool> {
-        let found = self.run(via, async |channel: &Channel| count(channel, queue).await).await?;
-        is_missing(found)
-    }
-
-    /// Returns true if the exchange is known to be missing.
-    pub(super) async fn lacks_exchange(&mut self, via: Via, exchange: &str) -> Result<bool> {
-        let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
-        let found = self.run(via, async |channel: &Channel| {
-            channel.exchange_declare(exchange.into(), ExchangeKind::Direct, options, Default::default()).await
-        });
-        is_missing(found.await?)
     }
 
     /// Waits until the separate connection has closed, unless another session uses it. A connection limit may leave no
@@ -137,6 +128,36 @@ impl Session<'_> {
             }
         }
         consuming.channel().await
+    }
+}
+
+impl Requests for Session<'_> {
+    fn restore<'a>(&'a mut self, via: Via, object: &'a Object) -> BoxFuture<'a, Result<Declared>> {
+        Box::pin(async move {
+            Ok(match self.declare(via, object).await? {
+                Ok(()) => Declared::Done,
+                Err(error) if is_conflict(&error) => Declared::Conflict(object.explain(error)),
+                Err(error) => Declared::Failed(object.explain(error)),
+            })
+        })
+    }
+
+    fn lacks_queue<'a>(&'a mut self, via: Via, queue: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            is_missing(self.run(via, async |channel: &Channel| count(channel, queue).await).await?)
+        })
+    }
+
+    fn lacks_exchange<'a>(&'a mut self, via: Via, exchange: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
+            let found = self.run(via, async |channel: &Channel| {
+                channel
+                    .exchange_declare(exchange.into(), ExchangeKind::Direct, options, Default::default())
+                    .await
+            });
+            is_missing(found.await?)
+        })
     }
 }
 

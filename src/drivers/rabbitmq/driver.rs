@@ -87,9 +87,9 @@ impl RabbitDriver {
             Access::Declared(spec) => &spec.stem,
             Access::Shared | Access::Claimed => &queue,
         };
-        let mut registrations = vec![client.recovery.register(&queue)?];
+        let mut registrations = vec![client.restorer.register(&queue)?];
         if let Some(chosen) = options.dead_letter_queue.as_ref().filter(|chosen| **chosen != queue) {
-            registrations.push(client.recovery.register(chosen)?);
+            registrations.push(client.restorer.register(chosen)?);
         }
         Ok(Self {
             keys,
@@ -286,7 +286,7 @@ impl Driver for RabbitDriver {
         self.state().is_closed = true;
         self.state().registrations.clear();
         if !matches!(self.access, Access::Shared) {
-            self.client.recovery.release(&self.queue);
+            self.client.restorer.release(&self.queue);
         }
         self.set_vigil(None); // it may hold the lock while it waits for a silent node
         let end = async {

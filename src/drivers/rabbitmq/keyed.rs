@@ -24,7 +24,7 @@ fn marker_of(queue: &str) -> Option<ShortString> {
 impl Client {
     /// Returns true if this program has called `create_keyed_queue` for the queue.
     pub(super) fn has_created_keyed(&self, queue: &str) -> bool {
-        self.recovery.with_record(|record| record.keyed.contains(queue))
+        self.restorer.with_record(|record| record.keyed.contains(queue))
     }
 
     /// Returns true if a queue with this profile is known to be keyed.

@@ -1,6 +1,4 @@
-//! An exchange, a queue or a binding: the command that declares it, and the meaning of a refusal.
-
-use std::fmt;
+//! The command that declares an exchange, a queue or a binding, and the meaning of a refusal.
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
@@ -9,16 +7,10 @@ use lapin::types::FieldTable;
 use super::channel::Channel;
 use super::difference::{Current, Difference, is_conflict};
 use super::errors::lacks_permission;
+use crate::drivers::rabbitmq_rules::restorer::Object;
 use crate::error::{Chain, Error, ErrorKind};
 use crate::message::{HeaderValue, Headers};
 use crate::topology::{BindingSpec, Conflict, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
-
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Object {
-    Exchange(ExchangeSpec),
-    Queue(QueueSpec),
-    Binding(BindingSpec),
-}
 
 impl Object {
     /// Returns the objects of a topology, with the bindings last.
@@ -26,28 +18,6 @@ impl Object {
         let exchanges = topology.exchanges().iter().cloned().map(Self::Exchange);
         let queues = topology.queues().iter().cloned().map(Self::Queue);
         exchanges.chain(queues).chain(topology.bindings().iter().cloned().map(Self::Binding)).collect()
-    }
-
-    /// Returns the queue that this object is, or binds.
-    pub(super) fn queue(&self) -> Option<&str> {
-        match self {
-            Self::Queue(QueueSpec { name, .. })
-            | Self::Binding(BindingSpec { destination: Destination::Queue(name), .. }) => Some(name),
-            _ => None,
-        }
-    }
-
-    pub(super) fn is_binding(&self) -> bool {
-        matches!(self, Self::Binding(_))
-    }
-
-    /// Returns true if both describe the same thing on the broker, perhaps with different settings.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Exchange(one), Self::Exchange(other)) => one.name == other.name,
-            (Self::Queue(one), Self::Queue(other)) => one.name == other.name,
-            _ => self == other,
-        }
     }
 
     pub(super) fn arguments(&self) -> &Headers {
@@ -163,15 +133,5 @@ impl Object {
             (Self::Queue(queue), "auto_delete") => queue.auto_delete.into(),
             _ => self.arguments().get(name)?.clone(),
         })
-    }
-}
-
-impl fmt::Display for Object {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Exchange(exchange) => exchange.fmt(f),
-            Self::Queue(queue) => queue.fmt(f),
-            Self::Binding(binding) => binding.fmt(f),
-        }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::LOG;
 use super::client::Client;
 use super::config::Config;
 use super::connection::Connection;
@@ -13,11 +14,11 @@ use super::declarer::Declarer;
 use super::login::GetConfig;
 use super::probes::Probes;
 use super::publisher::Publisher;
-use super::recovery::Recovery;
 use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
 use crate::drivers::connecting::dialer::{Dialer, log_events};
 use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 
@@ -93,15 +94,19 @@ impl RabbitMq {
             publishing.set_publish_timeout(consuming.publish_timeout());
             let consuming = Arc::new(consuming);
             let silent = Dialer::silent(&self.endpoint);
-            let declarer =
-                Declarer::new(Arc::clone(&consuming), Arc::clone(&silent), Arc::clone(&self.config));
-            let recovery = Arc::new(Recovery::new(declarer));
+            let declarer = Arc::new(Declarer::new(
+                Arc::clone(&consuming),
+                Arc::clone(&silent),
+                Arc::clone(&self.config),
+            ));
+            let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
             let client = Client {
                 consuming,
                 probes: Probes::new(silent, self.config),
-                publisher: Publisher::new(publishing, bulk, Arc::clone(&recovery)),
-                recovery_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&recovery).run(dialer))),
-                recovery,
+                publisher: Publisher::new(publishing, bulk, Arc::clone(&restorer)),
+                restorer_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())),
+                declarer,
+                restorer,
                 accepted: Mutex::default(),
                 first_confirms: Default::default(),
             };

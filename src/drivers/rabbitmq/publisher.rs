@@ -18,11 +18,11 @@ use super::message::{frame_size, invalid, properties, short};
 use super::outgoing::{Outgoing, Outlet, Sent};
 use super::outlets::Found;
 use super::pool::{Pool, Purpose};
-use super::recovery::Recovery;
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::publishing::gate::{OnOutage, Route};
 use crate::drivers::publishing::size::check_size;
+use crate::drivers::rabbitmq_rules::restorer::Restorer;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::network::url::Address;
@@ -85,7 +85,7 @@ impl<'a> Target<'a> {
 pub(super) struct Publisher {
     connection: Arc<Connection>,
     bulk: Arc<Connection>,
-    recovery: Arc<Recovery>,
+    restorer: Arc<Restorer>,
     /// The time from which `bulk` may be opened.
     bulk_due: Mutex<Instant>,
     /// True if the last round trip took at least [`FAR`].
@@ -97,14 +97,14 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(connection: Connection, bulk: Connection, recovery: Arc<Recovery>) -> Self {
+    pub(super) fn new(connection: Connection, bulk: Connection, restorer: Arc<Restorer>) -> Self {
         let connection = Arc::new(connection);
         let bulk = Arc::new(bulk);
         Self {
             pool: Pool::new(Arc::clone(&connection), Arc::clone(&bulk)),
             connection,
             bulk,
-            recovery,
+            restorer,
             bulk_due: Mutex::new(SystemClock.now()),
             is_far: AtomicBool::new(false),
             lanes: Mutex::default(),
@@ -273,7 +273,7 @@ impl Publisher {
             self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         }
         // An exchange that has only some of its bindings would confirm a message that other queues miss.
-        self.recovery.catch_up().await?;
+        self.restorer.catch_up().await?;
         let returns = matches!(lane, Lane::Exchange(_)).then(|| Returns::new(MAX_UNCONFIRMED as usize));
         Ok(Arc::new(Outlet { channel, returns }))
     }

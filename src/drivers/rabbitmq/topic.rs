@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use super::client::Client;
-use super::declarer::Via;
 use super::difference::{Current, Difference};
 use super::errors::lacks_permission;
-use super::object::Object;
+use crate::drivers::rabbitmq_rules::restorer::{Object, Requests, Via};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::HeaderValue;
 use crate::topology::{ExchangeSpec, key_for_all_messages};
@@ -37,7 +36,7 @@ impl Topic {
     }
 
     pub(super) async fn prepare(&self, client: &Client) -> Result<()> {
-        client.recovery.prepare_exchange(&self.name).await?;
+        client.restorer.prepare_exchange(&self.name).await?;
         let keys = match self.find_type(client).await? {
             Some(kind) => vec![key_for_all_messages(&self.name, &kind)?],
             None => KEYS_FOR_ANY_TYPE.to_vec(),
@@ -49,7 +48,7 @@ impl Topic {
     /// Creates a missing exchange as a durable fanout. Returns the type, if the broker shows it.
     async fn find_type(&self, client: &Client) -> Result<Option<String>> {
         let name = &self.name;
-        if let Some(declared) = client.recovery.with_record(|record| record.exchange(name).cloned()) {
+        if let Some(declared) = client.restorer.with_record(|record| record.exchange(name).cloned()) {
             return Ok(Some(declared.kind));
         }
         let mut session = client.session(OPERATION);

@@ -130,7 +130,7 @@ impl RabbitDriver {
             self.explain(error)
         })?;
         if self.state().note_consumer() {
-            self.client.recovery.rebind(&self.queue);
+            self.client.restorer.rebind(&self.queue);
         }
         let tag = consumer.tag();
         self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
@@ -141,7 +141,7 @@ impl RabbitDriver {
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
-            error = self.client.recovery.refusal_of(&self.queue).unwrap_or(error);
+            error = self.client.restorer.refusal_of(&self.queue).unwrap_or(error);
         }
         let is_transient = error.is_transient() || !self.state().is_claiming;
         let is_named = error.has_context("queue", &self.queue);

@@ -131,7 +131,7 @@ impl RabbitDriver {
     pub(super) fn dead_end(&self) -> Option<DeadEnd> {
         let setup = self.setup();
         let arguments = &setup.profile.declaration.as_ref()?.arguments;
-        self.client.recovery.with_record(|record| DeadEnd::find(record, &self.queue, arguments))
+        self.client.restorer.with_record(|record| DeadEnd::find(record, &self.queue, arguments))
     }
 
     /// Warns at the first retry that changes a routing key, if a limit can send the message to an unknown exchange.

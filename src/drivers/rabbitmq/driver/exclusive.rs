@@ -1,11 +1,11 @@
 //! Declares the exclusive queue of a source.
 
 use super::{Access, RabbitDriver};
+use crate::drivers::rabbitmq_rules::restorer::Object;
 use crate::error::Result;
 use crate::rabbitmq::channel::Channel;
 use crate::rabbitmq::client::count;
 use crate::rabbitmq::message::write_table;
-use crate::rabbitmq::object::Object;
 use crate::rabbitmq::profile::Tenure;
 use crate::topology::QueueSpec;
 

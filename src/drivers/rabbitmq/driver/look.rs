@@ -79,7 +79,7 @@ impl RabbitDriver {
         if let Some(found @ DeadEnd::Declared(_)) = self.dead_end() {
             findings.warn("dead-letter key", found.warning(&self.queue));
         }
-        match self.client.recovery.check_bindings(&self.queue) {
+        match self.client.restorer.check_bindings(&self.queue) {
             Err(_) if is_first => findings.is_provisional = true, // the source can open, and reports it soon
             checked => checked?,
         }

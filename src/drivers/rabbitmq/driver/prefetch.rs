@@ -53,7 +53,7 @@ impl RabbitDriver {
 
     /// Opens a channel, and starts its first consumer unless a replacement does that.
     async fn start(&self, demand: Credit) -> Result<()> {
-        self.client.recovery.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
+        self.client.restorer.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
         let tenure = match self.setup().profile.tenure(demand.limits.ordered) {
             Tenure::Fixed => self.fixed_tenure(),

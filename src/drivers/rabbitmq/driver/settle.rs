@@ -142,7 +142,7 @@ impl RabbitDriver {
             Access::Subscribed(_) | Access::Declared(_) => true,
             Access::Claimed => false,
             // A temporary wait queue would drop a retry that a full queue refuses.
-            Access::Shared => self.client.recovery.with_record(|record| {
+            Access::Shared => self.client.restorer.with_record(|record| {
                 record
                     .queue(&self.queue)
                     .is_some_and(|queue| queue.auto_delete && queue.arguments.get("x-overflow").is_none())

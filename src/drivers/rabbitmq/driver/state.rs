@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::look::Setup;
-use crate::rabbitmq::recovery::Registration;
+use crate::drivers::rabbitmq_rules::restorer::Registration;
 
 /// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
 pub(super) struct State {

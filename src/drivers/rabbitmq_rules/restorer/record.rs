@@ -1,16 +1,16 @@
-//! Remembers what a program has declared, and decides which objects a recovery declares again.
+//! Remembers what a program has declared, and decides which objects the restorer declares again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
-use crate::drivers::contract::facts::amqp::standard_queue;
-use crate::drivers::rabbitmq_rules::own_calls::{Call, OwnCalls};
-use crate::rabbitmq::object::Object;
+use super::object::Object;
+use super::own_calls::OwnCalls;
+#[cfg(feature = "rabbitmq")]
+use crate::drivers::contract::facts::amqp::{keyed::keyed_queue, standard_queue};
 use crate::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 
 /// The objects that this broker has declared and not removed.
 #[derive(Default)]
-pub(in crate::drivers::rabbitmq) struct Record {
+pub(crate) struct Record {
     exchanges: BTreeMap<String, ExchangeSpec>,
     queues: BTreeMap<String, QueueSpec>,
     /// In the order of their declaration, which decides the queue of each key on a consistent-hash exchange.
@@ -19,14 +19,15 @@ pub(in crate::drivers::rabbitmq) struct Record {
     abandoned: BTreeSet<String>,
     /// The queues of the open sources from `claim`.
     pub(super) claims: BTreeSet<String>,
-    pub(in crate::drivers::rabbitmq) calls: OwnCalls,
+    pub(crate) calls: OwnCalls,
     /// The queues from `create_keyed_queue`.
-    pub(in crate::drivers::rabbitmq) keyed: BTreeSet<String>,
+    pub(crate) keyed: BTreeSet<String>,
 }
 
 impl Record {
     /// Adds an object of a topology.
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, object: Object) {
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn add(&mut self, object: Object) {
         match object {
             Object::Exchange(exchange) => drop(self.exchanges.insert(exchange.name.clone(), exchange)),
             Object::Queue(queue) => {
@@ -68,6 +69,7 @@ impl Record {
         self.bindings.iter().filter(move |binding| binding.destination == *destination)
     }
 
+    #[cfg(feature = "rabbitmq")]
     pub(super) fn destinations_of(&self, exchange: &str) -> impl Iterator<Item = &Destination> {
         self.bindings
             .iter()
@@ -76,7 +78,8 @@ impl Record {
     }
 
     /// Returns the bindings of an exchange, from topologies and from `bind`.
-    pub(in crate::drivers::rabbitmq) fn bindings_from(&self, exchange: &str) -> Vec<BindingSpec> {
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn bindings_from(&self, exchange: &str) -> Vec<BindingSpec> {
         let declared = self.bindings.iter().filter(|binding| binding.source == exchange).cloned();
         declared.chain(self.binds_from(exchange)).collect()
     }
@@ -90,13 +93,14 @@ impl Record {
     }
 
     /// Returns the bindings that differ from `plain` only in their arguments.
-    pub(in crate::drivers::rabbitmq) fn variants_of(&self, plain: &BindingSpec) -> Vec<BindingSpec> {
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn variants_of(&self, plain: &BindingSpec) -> Vec<BindingSpec> {
         let others = self.bindings_to(&plain.destination).filter(|other| *other != plain);
         others.filter(|other| other.source == plain.source && other.key == plain.key).cloned().collect()
     }
 
     /// Returns an exchange of a topology.
-    pub(in crate::drivers::rabbitmq) fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
+    pub(crate) fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
         self.exchanges.get(name)
     }
 
@@ -106,16 +110,17 @@ impl Record {
     }
 
     /// Returns a queue of a topology.
-    pub(in crate::drivers::rabbitmq) fn queue(&self, name: &str) -> Option<&QueueSpec> {
+    pub(crate) fn queue(&self, name: &str) -> Option<&QueueSpec> {
         self.queues.get(name)
     }
 
     /// Returns the settings that windlass gives a queue if it has to create it.
-    pub(in crate::drivers::rabbitmq) fn own_settings(&self, queue: &str) -> QueueSpec {
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn own_settings(&self, queue: &str) -> QueueSpec {
         if self.keyed.contains(queue) { keyed_queue(queue) } else { standard_queue(queue) }
     }
 
-    pub(in crate::drivers::rabbitmq) fn is_claimed(&self, queue: &str) -> bool {
+    pub(crate) fn is_claimed(&self, queue: &str) -> bool {
         self.claims.contains(queue)
     }
 
@@ -202,23 +207,15 @@ impl Record {
     fn for_queue(&self, name: &str) -> Vec<Object> {
         let claimed = self.is_claimed(name).then(|| QueueSpec::exclusive(name));
         let mut objects = Vec::from_iter(self.queue(name).cloned().or(claimed).map(Object::Queue));
-        for call in self.calls.for_queue(name) {
-            match call {
-                Call::CreateQueue(queue) if self.queue(&queue).is_none() => {
-                    objects.push(Object::Queue(self.own_settings(&queue)));
-                }
-                Call::Bind { queue, exchange, pattern } => {
-                    objects.push(Object::Binding(BindingSpec::queue(queue, exchange, pattern)));
-                }
-                // A topology has priority, and each binding leads to its exchange.
-                Call::CreateQueue(_) | Call::CreateExchange(_) => {}
-            }
-        }
+        // A topology has priority.
+        let is_declared =
+            |object: &Object| matches!(object, Object::Queue(own) if self.queue(&own.name).is_some());
+        objects.extend(self.calls.for_queue(name).into_iter().filter(|object| !is_declared(object)));
         objects
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "rabbitmq"))]
 mod tests {
     use super::{BindingSpec, Destination, ExchangeSpec, Object, QueueSpec, Record};
 
@@ -256,7 +253,7 @@ mod tests {
     #[test]
     fn a_reconnect_repeats_the_calls_only_for_a_queue_that_a_topology_mentions() {
         let mut record = Record::default();
-        record.calls.add_queue("q", true);
+        record.calls.add_queue("q", Some(QueueSpec::quorum("q")));
         assert_eq!(record.for_reconnect(), []);
 
         let plain = BindingSpec::queue("q", "theirs", "");

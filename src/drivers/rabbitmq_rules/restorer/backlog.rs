@@ -1,9 +1,9 @@
-//! The declarations that a recovery has yet to repeat.
+//! The declarations that the restorer has yet to repeat.
 
 use std::collections::VecDeque;
 
+use super::object::Object;
 use crate::error::Error;
-use crate::rabbitmq::object::Object;
 
 /// In both lists, bindings come last, and no object appears twice. An object stays until it has a result, so a cancelled
 /// caller loses nothing.
@@ -39,8 +39,13 @@ impl Backlog {
         failed.map(|(_, error)| error.clone())
     }
 
+    /// Returns the due and the failed objects.
+    pub(super) fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.due.iter().chain(self.failed().map(|(object, _)| object))
+    }
+
     pub(super) fn contains(&self, object: &Object) -> bool {
-        self.due.contains(object) || self.has_failed(object)
+        self.objects().any(|other| other == object)
     }
 
     pub(super) fn has_failed(&self, object: &Object) -> bool {

@@ -3,12 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::backlog::Backlog;
+use super::notice::{Log, Notice};
+use super::object::Object;
+use super::protocol::{Declared, Via};
 use super::record::Record;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::rabbitmq::LOG;
-use crate::rabbitmq::declarer::Via;
-use crate::rabbitmq::difference::is_conflict;
-use crate::rabbitmq::object::Object;
+use crate::error::{Error, ErrorKind};
 use crate::topology::Destination;
 
 #[derive(Default)]
@@ -30,8 +29,16 @@ impl State {
         }
         self.losses = losses;
         self.backlog.add(self.record.for_reconnect());
-        let has_calls = self.sources.keys().filter(|queue| !self.record.calls.for_queue(queue).is_empty());
-        self.unverified.extend(has_calls.cloned());
+        for queue in Vec::from_iter(self.sources.keys().cloned()) {
+            self.doubt(&queue);
+        }
+    }
+
+    /// Notes that the broker may have lost the queue of an open source.
+    pub(super) fn doubt(&mut self, queue: &str) {
+        if self.sources.contains_key(queue) && !self.record.calls.for_queue(queue).is_empty() {
+            self.unverified.insert(queue.to_owned());
+        }
     }
 
     pub(super) fn restore(&mut self, destination: Destination) {
@@ -72,23 +79,20 @@ impl State {
     }
 
     /// Notes the result of a repeated declaration. Logs a failure when it begins, and when it ends.
-    pub(super) fn finish(&mut self, object: &Object, result: Result<()>) {
-        let error =
-            result.err().filter(|error| !(is_conflict(error) && self.record.accepts_other_settings(object)));
-        let error = error.map(|error| object.explain(error));
+    pub(super) fn finish(&mut self, object: &Object, declared: Declared, log: Log) {
+        let error = match declared {
+            Declared::Done => None,
+            Declared::Conflict(_) if self.record.accepts_other_settings(object) => None,
+            Declared::Conflict(error) | Declared::Failed(error) => Some(error),
+        };
         let earlier = self.backlog.finish(object, error.clone()).filter(is_reported);
         match error {
             Some(error)
                 if is_reported(&error) && earlier.as_ref().map(Error::message) != Some(error.message()) =>
             {
-                let error = Chain(&error);
-                tracing::warn!(
-                    target: LOG, error = %Escaped(&error),
-                    "failed to restore an exchange, queue or binding, so messages may not reach their \
-                     queues; retrying"
-                );
+                log(Notice::Failed(&error));
             }
-            None if earlier.is_some() => tracing::info!(target: LOG, "restored {}", Escaped(object)),
+            None if earlier.is_some() => log(Notice::Restored(object)),
             _ => {}
         }
     }

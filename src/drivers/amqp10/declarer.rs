@@ -1,0 +1,102 @@
+//! Sends the requests of the restorer to the management node.
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, FutureExt, ready};
+
+use super::binder::Binder;
+use super::connection::Server;
+use super::exclusive::Claims;
+use super::link::Link;
+use super::management::{Access, Exchange, Management};
+use super::names;
+use crate::drivers::rabbitmq_rules::restorer::{Declared, Object, Protocol, Requests, Via};
+use crate::error::{Error, ErrorKind, Result};
+
+const OPERATION: &str = "restore";
+
+pub(super) struct Declarer {
+    pub(super) server: Arc<Server>,
+    pub(super) claims: Arc<Claims>,
+}
+
+impl Protocol for Declarer {
+    /// Each series of requests opens a new connection, so it depends on no earlier one.
+    fn reconnect(&self) -> BoxFuture<'_, Result<()>> {
+        ready(Ok(())).boxed()
+    }
+
+    fn requests(&self) -> Box<dyn Requests + '_> {
+        Box::new(Session { node: Management::new(&self.server, OPERATION), claims: &self.claims })
+    }
+}
+
+struct Session<'a> {
+    node: Management<'a>,
+    claims: &'a Claims,
+}
+
+impl Session<'_> {
+    /// Only its source can create a claimed queue, because the queue belongs to the connection of that source.
+    fn check_claim(&self, queue: &str) -> Declared {
+        // Reading shows if the connection has ended.
+        if self.claims.slot(queue).is_some_and(|slot| slot.with(Link::read_arrived).is_ok()) {
+            return Declared::Done;
+        }
+        let text = format!("exclusive queue {queue:?} returns when its source reconnects");
+        Declared::Failed(Error::new(ErrorKind::AlreadyClaimed, OPERATION).with_message(text))
+    }
+
+    async fn declare(&mut self, object: &Object) -> Result<Declared> {
+        let has_own_settings = match object {
+            Object::Exchange(exchange) => {
+                match self.node.declare_exchange(&exchange.name, &exchange.kind).await? {
+                    Exchange::Own => true,
+                    Exchange::Foreign { .. } => false,
+                    Exchange::Forbidden(error) => return Err(error),
+                }
+            }
+            // Declares only a missing queue, so that an existing one needs no permission.
+            Object::Queue(queue) => self.node.exists(&queue.name).await? || self.node.declare(queue).await?,
+            Object::Binding(binding) => {
+                let queue = binding.destination.name();
+                let mut binder = Binder { node: &mut self.node, queue, claim: self.claims.slot(queue) };
+                binder.bind_existing(&binding.source, &binding.key).await?;
+                true
+            }
+        };
+        if has_own_settings {
+            return Ok(Declared::Done);
+        }
+        let text = format!("{object} already exists with different settings");
+        Ok(Declared::Conflict(Error::new(ErrorKind::Refused, OPERATION).with_message(text)))
+    }
+}
+
+/// The [`Binder`] finds the connection of a claim, so no request needs its [`Via`].
+impl Requests for Session<'_> {
+    fn restore<'a>(&'a mut self, _: Via, object: &'a Object) -> BoxFuture<'a, Result<Declared>> {
+        Box::pin(async move {
+            if let Object::Queue(queue) = object
+                && queue.exclusive
+            {
+                return Ok(self.check_claim(&queue.name));
+            }
+            self.node.connect().await?;
+            match self.declare(object).await {
+                Err(error) if error.kind() != ErrorKind::Disconnected => Ok(Declared::Failed(error)),
+                declared => declared,
+            }
+        })
+    }
+
+    fn lacks_queue<'a>(&'a mut self, _: Via, queue: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { Ok(!self.node.exists(queue).await?) })
+    }
+
+    fn lacks_exchange<'a>(&'a mut self, _: Via, exchange: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            Ok(matches!(self.node.try_writing(names::exchange(exchange)).await?, Access::Missing))
+        })
+    }
+}
