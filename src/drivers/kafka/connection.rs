@@ -18,8 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::LOG;
 use super::errors::{
-    Request, disconnected, is_over_quota, may_be_over_quota, note_polled_login, of_connection,
-    of_expired_token,
+    Request, disconnected, is_over_quota, may_be_over_quota, of_connection, of_expired_token,
 };
 use super::login::{EXTENSIONS, Login};
 use super::native::{Logs, set_token};
@@ -453,9 +452,6 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                 let error =
                     if self.cluster.login.may_have_expired() { of_expired_token(error) } else { error };
                 self.note_failure(&error);
-                if code == Code::Authentication {
-                    note_polled_login(&error);
-                }
                 if is_over_quota(&error) {
                     self.cluster.warn_of_quota(&error);
                 }

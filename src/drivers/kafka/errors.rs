@@ -1,7 +1,5 @@
 //! Maps the errors of librdkafka to kinds and fixes.
 
-use std::cell::Cell;
-
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use super::names::{Role, Topic};
@@ -22,18 +20,6 @@ const QUOTA: &str = "the broker's quota for new connections was exceeded; raise 
 
 /// The same for any other refusal of a login.
 const WRONG_LOGIN: &str = "check the credentials";
-
-thread_local! {
-    /// The failed login that the current poll has just reported to its context.
-    ///
-    /// The poll of a consumer then returns only the code, which is the same for a quota and a wrong password.
-    static POLLED_LOGIN: Cell<Option<Error>> = const { Cell::new(None) };
-}
-
-/// Keeps the cause of a failed login for [`Request::failed`] on this thread.
-pub(super) fn note_polled_login(error: &Error) {
-    POLLED_LOGIN.set(Some(error.clone()));
-}
 
 /// The subject of a request, for its errors.
 #[derive(Clone, Copy)]
@@ -130,13 +116,7 @@ impl<'a> Request<'a> {
                  requires Kafka 4.0"
                     .into(),
             ),
-            Code::Authentication if matches!(cause, KafkaError::MessageConsumption(_)) => {
-                match POLLED_LOGIN.take() {
-                    Some(login) if is_over_quota(&login) => plain(login.kind()).with_message(QUOTA),
-                    login => plain(login.map_or(ErrorKind::Disconnected, |login| login.kind())),
-                }
-            }
-            // The request has waited for a connection whose login failed. Only a poll shows why.
+            // The code is the same for a quota and a wrong password. The context of the client has the cause.
             Code::Authentication => plain(ErrorKind::Disconnected),
             Code::SaslAuthenticationFailed => plain(ErrorKind::Unauthorized).with_message(WRONG_LOGIN),
             Code::QueueFull | Code::GroupMaxSizeReached => plain(ErrorKind::Refused),

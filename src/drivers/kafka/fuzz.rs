@@ -69,8 +69,13 @@ fn check_record(input: &[u8]) -> Option<()> {
     let (key, headers) = (lines.next(), lines.filter_map(header).collect::<Vec<_>>());
     let record = Packed::of([key, Some(b"body")], &headers);
     assert!(record.key() == key && record.headers().eq(headers));
-    let topic =
-        Topic { name: "orders.dlq".into(), role: Role::DeadLetters, group: "g".into(), owner: "o".into() };
+    let topic = Topic {
+        name: "orders.dlq".into(),
+        role: Role::DeadLetters,
+        group: "g".into(),
+        owner: "o".into(),
+        origin: "orders".into(),
+    };
     let message = receive(record, &topic)?;
     let copy = Outgoing::copy(&message, &topic, None).ok()?;
     let headers: Vec<_> = copy.headers.iter().map(|(name, value)| (*name, value.as_deref())).collect();

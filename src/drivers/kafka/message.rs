@@ -3,9 +3,7 @@
 //! The record that deletes another program's dead letter has its offset as the UUID, and an empty value instead of null.
 
 use std::borrow::Cow;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
@@ -298,7 +296,7 @@ impl Stored {
         {
             message = record.write_to(&message);
         }
-        let topic = shared(first_topic(topic, &public));
+        let topic = topic.share(first_topic(topic, &public));
         let raw = public
             .into_iter()
             .filter(|(name, _)| ![KEY, TOMBSTONE, Message::ID_ORIGIN, Message::LAST_ERROR].contains(name));
@@ -321,16 +319,6 @@ fn first_topic<'a>(topic: &'a Topic, headers: &[RawHeader<'a>]) -> &'a str {
         }
     };
     first.unwrap_or(&topic.name)
-}
-
-/// Returns the name of a topic. Records arrive in runs of one topic, so only the first of a run needs an allocation.
-fn shared(topic: &str) -> Arc<str> {
-    thread_local! {
-        static LAST: Cell<Option<Arc<str>>> = const { Cell::new(None) };
-    }
-    let name = LAST.take().filter(|last| **last == *topic).unwrap_or_else(|| topic.into());
-    LAST.set(Some(Arc::clone(&name)));
-    name
 }
 
 /// Returns the id of a record that has none, such as `orders-3-1700`. With `format!`, this would take longer than the rest

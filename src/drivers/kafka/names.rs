@@ -1,6 +1,7 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
@@ -36,9 +37,16 @@ pub(super) struct Topic {
     pub(super) group: String,
     /// The mark on copies. Several owners can share a topic, because each skips the copies of the others.
     pub(super) owner: String,
+    /// The main topic, in which its records have usually begun. Empty if that is unknown.
+    pub(super) origin: Arc<str>,
 }
 
 impl Topic {
+    /// Returns the name of the topic in which a record has begun. The records of the usual one share an allocation.
+    pub(super) fn share(&self, origin: &str) -> Arc<str> {
+        if *self.origin == *origin { Arc::clone(&self.origin) } else { origin.into() }
+    }
+
     /// Returns the group that the user has named, from which those for retries and dead letters are derived.
     pub(super) fn group_of_user(&self) -> &str {
         match self.role {
@@ -123,12 +131,12 @@ impl Names {
         if let Some((topic, group)) =
             queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
         {
-            return dead_letters(topic.into(), group).map(Topics::DeadLetters);
+            return dead_letters(topic.into(), group, "").map(Topics::DeadLetters);
         }
         let group = self.group_of(options)?;
         if let Some(origin) = origin_of(queue) {
-            return dead_letters(self.derive(topic_of(origin)?, group, "dlq"), group)
-                .map(Topics::DeadLetters);
+            let origin = topic_of(origin)?;
+            return dead_letters(self.derive(origin, group, "dlq"), group, origin).map(Topics::DeadLetters);
         }
         let queue = topic_of(queue)?;
         let topic = |name: String, role, reader| Topic {
@@ -136,6 +144,7 @@ impl Names {
             role,
             group: reader,
             owner: format!("{queue}@{group}"),
+            origin: queue.into(),
         };
         let main = topic(queue.into(), Role::Main, group.into());
         let name = self.retry_topic.clone().unwrap_or_else(|| self.derive(queue, group, "retry"));
@@ -156,7 +165,7 @@ impl Names {
                  topic",
             ));
         }
-        Ok(Topics::Queue { main, retries, dead_letters: dead_letters(name, group)? })
+        Ok(Topics::Queue { main, retries, dead_letters: dead_letters(name, group, queue)? })
     }
 
     /// Returns the topic that had the retries of a queue before its user set a prefix.
@@ -224,9 +233,15 @@ pub(super) fn topic_of(queue: &str) -> Result<&str> {
     check_topic(topic).map(|()| topic)
 }
 
-fn dead_letters(name: String, group: &str) -> Result<Topic> {
+fn dead_letters(name: String, group: &str, origin: &str) -> Result<Topic> {
     check_topic(&name)?;
-    Ok(Topic { group: format!("{group}.{name}"), name, role: Role::DeadLetters, owner: group.into() })
+    Ok(Topic {
+        group: format!("{group}.{name}"),
+        name,
+        role: Role::DeadLetters,
+        owner: group.into(),
+        origin: origin.into(),
+    })
 }
 
 /// Returns the name of the topic that marks this one as a keyed queue. All groups must agree on it, so it has no prefix.

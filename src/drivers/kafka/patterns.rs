@@ -37,7 +37,13 @@ impl Patterns {
         if let Some(has_copies) = self.has_copies.lock().get(name) {
             return Ok(!has_copies);
         }
-        let topic = Topic { name: name.into(), role: Role::Main, group: group.into(), owner: String::new() };
+        let topic = Topic {
+            name: name.into(),
+            role: Role::Main,
+            group: group.into(),
+            owner: String::new(),
+            origin: name.into(),
+        };
         match (Reader { inspector: inspector.once(), topic: &topic }).starts_with_copy() {
             Ok(Some(has_copies)) => {
                 self.has_copies.lock().insert(name.into(), has_copies);
