@@ -79,9 +79,6 @@ impl Broker {
     /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::ordering#convert-a-queue), changes
     /// its limit, or with `None` converts it back to a plain queue.
     ///
-    /// **A keyed queue needs consumers of windlass 0.1.3 or later.** Convert it back before you roll back to an earlier
-    /// version.
-    ///
     /// Publishers and consumers can keep running, but consumers get no new messages until the conversion has ended. If the
     /// call is interrupted, nothing is lost: repeat it.
     ///
@@ -92,16 +89,7 @@ impl Broker {
     pub async fn convert_queue(&self, queue: &str, max_per_key: Option<usize>) -> Result<()> {
         check_name(CONVERT, queue)?;
         let limit = max_per_key.map(|limit| check(CONVERT, queue, limit)).transpose()?;
-        self.call(CONVERT, |backend| backend.convert_queue(queue, limit)).await?;
-        if limit.is_some() {
-            let caveat = format!(
-                "queue \"{queue}\" is now keyed, so its consumers need windlass 0.1.3 or later; before you \
-                 roll back to an older version, run `windlass convert {queue} --plain`, or use \
-                 `convert_queue` with `None`"
-            );
-            self.warn_of(vec![caveat], queue);
-        }
-        Ok(())
+        self.call(CONVERT, |backend| backend.convert_queue(queue, limit)).await
     }
 
     /// Returns true if a queue keeps the order of each key. The command that asks reports an error by itself.

@@ -59,8 +59,6 @@ impl Destination {
     }
 
     /// Creates the destination of [`Broker::broadcast_to`], for an event that may have no listener.
-    ///
-    /// A relay before 0.1.4 treats it like [`exchange`](Self::exchange).
     pub fn broadcast_to(exchange: impl Into<String>, key: impl Into<String>) -> Self {
         Self { kind: Kind::Listeners { routing_key: key.into() }, ..Self::queue(exchange) }
     }

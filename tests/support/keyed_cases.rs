@@ -356,7 +356,6 @@ pub async fn an_open_source_follows_each_conversion(broker: &Broker) {
     trial.source.release().await.unwrap();
     trial.publish(&["a2", "a3", "a4", "a5"]).await;
     broker.convert_queue(&trial.queue, Some(2)).await.unwrap();
-    assert_eq!(logs.count("before you roll back"), 1, "{}", logs.text());
     let [second] = trial.expect(["a2"]).await;
     trial.ack(first).await;
     let [third] = trial.expect(["a3"]).await;

@@ -349,7 +349,7 @@ pub(crate) struct Convert {
     #[arg(long, value_name = "COUNT", required_unless_present = "plain")]
     pub(crate) max_per_key: Option<usize>,
 
-    /// Convert back to a plain queue. Required before rolling back to windlass 0.1.2 or earlier
+    /// Convert back to a plain queue
     #[arg(long, conflicts_with = "max_per_key")]
     plain: bool,
 }

@@ -132,15 +132,10 @@ impl<'a> Management<'a> {
         Description::read(queue, response.body(self.operation)?)
     }
 
-    /// Creates a wait queue. Succeeds if it exists with the arguments of another version.
     pub(super) async fn declare_wait_queue(&mut self, wait: &Wait<'_>) -> Result<()> {
         let arguments = map(wait.arguments(Value::Long, |text| text.into()));
         let body = map([("durable", true.into()), ("arguments", arguments)]);
-        let response = self.request("PUT", names::queue(&wait.queue()), body).await?;
-        match response.body(self.operation) {
-            Err(error) if error.message().is_some_and(|text| text.contains("'x-delivery-limit'")) => Ok(()),
-            declared => declared.map(drop),
-        }
+        self.change("PUT", names::queue(&wait.queue()), body).await
     }
 
     /// Creates a durable exchange, if it is missing. This is also the only way to learn the type of an exchange.

@@ -31,8 +31,8 @@ const ORIGIN: &str = "windlass-origin";
 /// The header with the topic for which [`ID`] was set. Other programs copy headers to their own records, which must not
 /// all get that id.
 ///
-/// It counts only if it follows the id. A released process copies it like any other header, also when it moves a record
-/// and its id to another topic. But that process writes it before the id, as long as this name sorts before that one.
+/// It counts only if it follows the id. Versions before 0.1.2 have copied it like any other header, also when they moved a
+/// record and its id to another topic. Those records have it before the id.
 const ID_TOPIC: &str = "windlass-for-topic";
 
 /// The header with the timestamp of a moved or imported record that has a new one.
@@ -157,7 +157,7 @@ fn read_identity(key: &[u8]) -> Option<Uuid> {
 fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<OutgoingHeader<'a>>> {
     let mut wanted = BTreeMap::new();
     let mut as_json = Vec::new();
-    // A released process passes on `ID_TOPIC` in its moves and exports, so that name is no error.
+    // Exports from before 0.1.2 can have `ID_TOPIC`, so that name is no error.
     let is_wanted = |name: &str| name != ID_TOPIC && !without.contains(&name);
     for (name, value) in message.headers().iter().filter(|(name, _)| is_wanted(name)) {
         if PRIVATE.contains(&name) || name.contains('\0') {
@@ -274,7 +274,7 @@ impl Stored {
         let public: Vec<_> = record.headers().filter(|(name, _)| !PRIVATE.contains(name)).collect();
         let mut message = match id {
             None => Message::at_position(place(&topic.name, partition, offset), body),
-            // A copy from a released process does not have the origin of its id.
+            // An old copy does not have the origin of its id.
             Some(id) if self.is_copy && id == place(first_topic(topic, &public), partition, offset) => {
                 Message::at_position(id.to_owned(), body)
             }

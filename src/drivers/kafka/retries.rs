@@ -177,16 +177,13 @@ impl Retries {
         Ok(())
     }
 
-    /// Renews the backup, and restores commits that have expired. Returns false if the group needs members.
+    /// Renews the backup. Returns false if the group needs members.
     fn back_up(&self, inspector: Inspector<'_>, ends: &ByPartition<i64>) -> Result<bool> {
         let used: Vec<_> = ends.iter().filter(|(_, end)| **end > 0).map(|(id, _)| *id).collect();
         let (topic, backup) = (&self.topic, self.topic.backup());
         let renew = || {
             let mut checkpoints = inspector.commits(topic, &used)?;
-            let restored = inspector.commits(&backup, &without(&used, &checkpoints))?;
-            // Released versions read only the first group.
-            inspector.commit(topic, &restored)?;
-            checkpoints.extend(restored);
+            checkpoints.extend(inspector.commits(&backup, &without(&used, &checkpoints))?);
             inspector.commit(&backup, &checkpoints)?;
             let mut open = used.clone();
             open.retain(|id| checkpoints.get(id).is_none_or(|done| done.offset() != ends[id]));

@@ -15,7 +15,7 @@ use crate::drivers::contract::facts::amqp::standard_queue;
 use crate::drivers::rabbitmq_rules::Wait;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
-use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::error::{ErrorKind, Escaped, Result};
 use crate::message::HeaderValue;
 use crate::queue::dead_letter_queue;
 use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
@@ -137,13 +137,7 @@ impl Client {
         } else {
             self.connection_for_quorum_queue()
         };
-        match self.session(CREATE).declare(via, &Object::Queue(spec)).await? {
-            // A process of another version has just created the wait queue.
-            Err(error) if wait.is_some() && Chain(&error).to_string().contains("'x-delivery-limit'") => {
-                Ok(())
-            }
-            declared => declared,
-        }
+        self.session(CREATE).declare(via, &Object::Queue(spec)).await?
     }
 
     pub(super) async fn delete_queue(&self, queue: &str) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The headers that count the attempts and the crashes of a message.
 //!
 //! Other frameworks copy all headers to their own messages, so `windlass-counted-for` names the queue in which the counts
-//! apply. It also repeats them. Up to version 0.1.2, a process changes only the counts, which then apply in any queue.
+//! apply. It also repeats them. In a message that version 0.1.2 has stored, they can differ, and then apply in any queue.
 
 use super::ReadFrom;
 use super::wait::destination_of;
@@ -94,13 +94,13 @@ fn annotations_replace_headers() {
 }
 
 #[test]
-fn counts_apply_in_their_own_queue_and_released_ones_in_any() {
+fn counts_apply_in_their_own_queue_and_older_ones_in_any() {
     for (owner, queue, expected) in [
         ("4 6 orders", "orders", (4, 7)),
         ("4 6 orders", "orders.wait.1000", (4, 7)),
         ("4 6 orders", "orders.dlq", (4, 7)),
         ("4 6 orders", "parcels", (1, 1)),
-        // A released process has retried the message since.
+        // Version 0.1.2 has retried the message since.
         ("3 6 orders", "parcels", (4, 7)),
     ] {
         let mut headers = Headers::from_iter([(ATTEMPT, 4_u32), (UNSETTLED, 6)]);

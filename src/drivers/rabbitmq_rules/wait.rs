@@ -60,8 +60,8 @@ impl<'a> Wait<'a> {
             // Each retry declares the queue, which starts this time again. A quorum queue would ignore that.
             arguments.extend([("x-queue-type", text("classic")), ("x-expires", number(self.delay + UNUSED))]);
         } else {
-            // Older processes declare a wait queue with exactly these arguments, and fail if it has others. The queue
-            // has no consumers, so it needs no delivery limit.
+            // These cannot change, because processes of two versions may create the queue at the same moment. It has no
+            // consumers, so it needs no delivery limit.
             arguments.extend([
                 ("x-queue-type", text("quorum")),
                 ("x-dead-letter-strategy", text("at-least-once")),

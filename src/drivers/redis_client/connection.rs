@@ -1,8 +1,7 @@
 //! Sends each command to the server that has its key, and connects again after a loss.
 //!
-//! The cluster client of the crate `redis` opens its own sockets, so it cannot use a pinned certificate. It also repeats
-//! a command whose reply was lost, which would duplicate a message. Each command here has one slot, so following the
-//! redirections of the servers is enough.
+//! The cluster client of the crate `redis` repeats a command whose reply was lost, which would duplicate a message. Each
+//! command here has one slot, so following the redirections of the servers is enough.
 
 use std::collections::HashMap;
 use std::sync::Arc;

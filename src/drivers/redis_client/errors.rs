@@ -69,8 +69,8 @@ impl Reply {
                  choose another queue name",
             )
         } else if self.has(&["CROSSSLOT"]) {
-            let text = "the queue's keys map to different Redis Cluster hash slots; remove the braces from \
-                        the queue name, or use them only for a hash tag, as in `{orders}`";
+            let text = "the keys of this queue or shared limit map to different Redis Cluster hash slots; remove \
+                        the braces from its name, or use them only for a hash tag, as in `{orders}`";
             new(ErrorKind::Invalid).with_message(text)
         } else if self.says(&["DB index", "SELECT is not allowed"]) {
             new(ErrorKind::Invalid)

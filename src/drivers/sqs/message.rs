@@ -242,7 +242,7 @@ pub(super) fn with_earlier_deliveries(message: &Message, count: u32, queue: Name
 fn take_earlier_deliveries(headers: &mut Headers, queue: Name<'_>) -> Option<u32> {
     let owner = headers.remove(Message::COUNTED_FOR);
     let count = u32::try_from(headers.remove(EARLIER_DELIVERIES)?.as_i64()?).ok()?;
-    // Up to version 0.1.2, a process changes only the count, which then applies in any queue.
+    // In a message that version 0.1.2 has stored, the counts can differ. The count then applies in any queue.
     let owner = owner.as_ref().and_then(|owner| owner.as_str()?.strip_prefix(&format!("{count} ")));
     let is_own = |owner: &str| {
         owner == queue.native() || Some(owner) == Name::new(&queue.native()).native_origin().as_deref()

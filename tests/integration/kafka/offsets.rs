@@ -175,8 +175,6 @@ async fn old_retries_stay_finished_when_their_idle_group_is_gone() {
     assert_eq!(broker.stats("lapse").await.unwrap().delayed, Some(0));
 
     let source = broker.source("lapse").await.unwrap();
-    until("the commit is back", async || kafka.committed(group, topic, 0).await == Some((1, String::new())))
-        .await;
     broker.publish("lapse", "1").await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::retry_after(Duration::ZERO, "test")).await.unwrap();
     ack_numbers(&source, 1..2).await;

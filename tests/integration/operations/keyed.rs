@@ -30,7 +30,7 @@ async fn the_tools_create_convert_and_show_a_keyed_queue() {
     program.run("convert orders --plain --read-only").await.expect(2, &["forbids"]);
     program.run("convert orders --plain").await.expect(0, &["is plain"]);
     program.run("create orders --max-per-key 1").await.expect(2, &["windlass convert"]);
-    program.run("convert orders --max-per-key 2").await.expect(0, &["0.1.3", "before you roll back"]);
+    program.run("convert orders --max-per-key 2").await.expect(0, &["is keyed"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -102,7 +102,7 @@ async fn a_short_outage_loses_nothing_and_a_long_one_leaves_no_key() {
     }
 }
 
-/// A released version deletes a queue without its owner.
+/// `DEL` deletes a queue without its owner.
 #[tokio::test]
 async fn an_ordinary_queue_that_replaces_a_claim_never_expires() {
     let ((server, redis, other), logs) = (after(&[]).await, Logs::default());

@@ -7,8 +7,8 @@ use windlass::clock::{Clock, SystemClock};
 use windlass::{Broker, ErrorKind};
 
 use crate::permissions::{rules, user};
+use crate::support::bounded;
 use crate::support::redis::cluster;
-use crate::support::{Logs, bounded, log_to};
 use crate::{after, run, url};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -44,22 +44,12 @@ async fn a_burst_stays_used_without_the_key_of_the_last_call() {
 }
 
 #[tokio::test]
-async fn the_rules_of_the_last_release_keep_a_limit_working_with_one_warning() {
+async fn a_user_who_could_not_see_a_pause_is_refused_at_the_start() {
     let (server, ..) = after(&[]).await;
-    let logs = Logs::default();
-    let _guard = log_to(logs.clone());
     let broker = user(&server, "worker", "~windlass:limit:api +eval +time +get +set +del").await;
-    let limit = broker.shared_limit("api", 100, Duration::from_secs(1)).await.unwrap();
-    for _ in 0..3 {
-        limit.acquire().await.unwrap();
-    }
-    assert_eq!(logs.count("WARN message=this process will ignore requests to pause"), 1, "{}", logs.text());
-
-    for refused in [limit.pause(DAY).await.map(drop), limit.with_burst(5).acquire().await] {
-        let error = refused.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Refused);
-        assert!(error.to_string().contains("{windlass:limit:api}.pause"), "{error}");
-    }
+    let error = broker.shared_limit("api", 100, Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Refused);
+    assert!(error.to_string().contains("{windlass:limit:api}.pause"), "{error}");
 }
 
 #[tokio::test]
@@ -69,7 +59,5 @@ async fn pauses_and_bursts_work_in_a_cluster() {
     for name in ["api", "mail", "search", "{tenant}/api"] {
         use_a_burst_and_a_pause(&broker, name).await;
     }
-    let limit = broker.shared_limit("stray}brace", 1, DAY).await.unwrap();
-    limit.acquire().await.unwrap();
-    assert_eq!(limit.pause(DAY).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(broker.shared_limit("stray}brace", 1, DAY).await.unwrap_err().kind(), ErrorKind::Invalid);
 }

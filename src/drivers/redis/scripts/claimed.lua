@@ -1,5 +1,5 @@
--- Recognizes an exclusive queue: it has an owner, and its stream expires. A released process can replace such a queue
--- with an ordinary one, and leave the owner behind.
+-- Recognizes an exclusive queue: it has an owner, and its stream expires. If an operator deletes the stream, the owner
+-- stays behind, and an ordinary queue that takes the name must not expire with it.
 --
 -- The last key of the script is that of the owner, unless it is the only key.
 local CLAIMED = { err = 'CLAIMED the queue is exclusive' }

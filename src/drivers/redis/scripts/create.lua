@@ -2,7 +2,7 @@
 
 if is_claimed(stream) then return CLAIMED end
 
--- An earlier release deletes a keyed queue without these keys. `KEYS[4]` has the limit.
+-- `DEL` on the stream of a keyed queue leaves these keys behind. `KEYS[4]` has the limit.
 if not exists(stream) and exists(KEYS[4]) then redis.call('UNLINK', unpack(KEYS, 4, #KEYS - 1)) end
 
 local is_foreign = exists(stream) and not trim and not is_own and not is_unclaimed()

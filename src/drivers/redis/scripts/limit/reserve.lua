@@ -1,5 +1,5 @@
--- Takes the steps of `Reservation::apply`, which explains them, and returns the fields of a `Grant`. Only the first key is
--- required.
+-- Takes the steps of `Reservation::apply`, which explains them, and returns the fields of a `Grant`. A request without a
+-- burst has no `burst_key`.
 local slot_key, pause_key, interval_key, burst_key = unpack(KEYS)
 local calls, interval, extra = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 local refund_length, refund_end = tonumber(ARGV[4]), tonumber(ARGV[5])
@@ -27,7 +27,7 @@ if spent == 0 then first = math.max(now, first) end
 local wanted = paused_until > now and 0 or calls
 local at_once = math.max(math.min(wanted, extra - spent), 0)
 local spaced = math.min(wanted - at_once, math.floor((horizon - first) / interval) + 1)
-if at_once + spaced > 0 and interval_key then write(interval_key, interval, interval) end
+if at_once + spaced > 0 then write(interval_key, interval, interval) end
 if at_once + spaced > 0 or refund > 0 then
   last = first + (spaced - 1) * interval
   stored_spent = spent + at_once

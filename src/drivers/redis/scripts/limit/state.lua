@@ -3,7 +3,7 @@ local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 
 local function read(key)
-  return key and tonumber(redis.call('GET', key)) or 0
+  return tonumber(redis.call('GET', key)) or 0
 end
 
 -- Keeps the value for a minute longer than it matters.
