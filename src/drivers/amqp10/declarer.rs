@@ -84,7 +84,9 @@ impl Requests for Session<'_> {
             }
             self.node.connect().await?;
             match self.declare(object).await {
-                Err(error) if error.kind() != ErrorKind::Disconnected => Ok(Declared::Failed(error)),
+                Err(error) if error.kind() != ErrorKind::Disconnected => {
+                    Ok(Declared::Failed(error.with_context("object", object.to_string())))
+                }
                 declared => declared,
             }
         })

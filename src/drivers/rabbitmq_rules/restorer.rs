@@ -20,6 +20,7 @@ mod tests;
 #[cfg(feature = "rabbitmq")]
 mod topologies;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -343,14 +344,17 @@ impl Restorer {
     async fn retry_failed(&self) -> Result<()> {
         let failed: Vec<(Object, Error)> = self.state().backlog.failed().cloned().collect();
         let mut requests = self.protocol.requests();
+        let mut missing = BTreeSet::new();
         for (object, error) in failed {
             if let Object::Binding(binding) = &object {
                 // The exclusive queue of a lost connection can take the exchange with it, long after the reconnect.
                 self.prepare_exchange(&binding.source).await?;
-                // An exclusive queue is bound on the consuming connection, where a refusal can use up a channel number.
+                // Each refusal ends a channel or a session, and an exclusive queue is bound on the consuming connection.
                 if error.kind() == ErrorKind::NotFound
-                    && requests.lacks_exchange(Via::Separate, &binding.source).await?
+                    && (missing.contains(&binding.source)
+                        || requests.lacks_exchange(Via::Separate, &binding.source).await?)
                 {
+                    missing.insert(binding.source.clone());
                     continue;
                 }
             }

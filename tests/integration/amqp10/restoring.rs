@@ -260,7 +260,9 @@ async fn a_claim_reports_a_missing_exchange_until_its_owner_declares_it() {
     site.foreign.transient_exchange("foreign", ExchangeKind::Direct).await;
     site.until_routed(&mut worker, "foreign", "220").await;
     until("the source is ready", async || worker.source.health() == Health::Ready).await;
-    one_warning(&logs, "foreign");
+    for warning in ["failed to restore", "failed a health check"] {
+        assert!(one_warning(&logs, warning).contains("foreign"));
+    }
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ pub(crate) enum Via {
     Separate,
 }
 
-/// The broker's answer to a declaration. Each error names the object and the fix.
+/// The broker's answer to a declaration. The errors go into the log, and into the health of a source.
 pub(crate) enum Declared {
     Done,
     /// The exchange or queue exists with other settings.

@@ -78,20 +78,19 @@ impl State {
         self.backlog.error_of_queue(queue)
     }
 
-    /// Notes the result of a repeated declaration. Logs a failure when it begins, and when it ends.
+    /// Notes the result of a repeated declaration. Logs each new cause of a failure, and the end of a failure.
     pub(super) fn finish(&mut self, object: &Object, declared: Declared, log: Log) {
         let error = match declared {
             Declared::Done => None,
             Declared::Conflict(_) if self.record.accepts_other_settings(object) => None,
             Declared::Conflict(error) | Declared::Failed(error) => Some(error),
         };
+        let is_new =
+            |error: &Error| self.backlog.failed().all(|(_, known)| known.message() != error.message());
+        let needs_warning = error.as_ref().is_some_and(|error| is_reported(error) && is_new(error));
         let earlier = self.backlog.finish(object, error.clone()).filter(is_reported);
         match error {
-            Some(error)
-                if is_reported(&error) && earlier.as_ref().map(Error::message) != Some(error.message()) =>
-            {
-                log(Notice::Failed(&error));
-            }
+            Some(error) if needs_warning => log(Notice::Failed(&error)),
             None if earlier.is_some() => log(Notice::Restored(object)),
             _ => {}
         }
