@@ -24,7 +24,7 @@ use crate::connection::{ConnectionEvent, Credentials, Settings};
 use crate::drivers::connecting::endpoint::{Endpoint, GetCredentials, OnEvent};
 use crate::drivers::connecting::first_connect::FirstConnect;
 use crate::error::{Error, ErrorKind, Result};
-use crate::network::url::{Dialect, split_scheme};
+use crate::network::url::split_scheme;
 use crate::precompiled::Precompiled;
 
 /// Connects to the broker of this URL. Tries for up to 30 s while the broker does not answer.
@@ -54,8 +54,9 @@ use crate::precompiled::Precompiled;
 ///
 /// # Errors
 ///
-/// `Invalid` for an unknown URL, and the errors of the broker. For a connection string or an address that is meant for
-/// another client, the error shows the URL to write. No error contains the password.
+/// `Invalid` for an unknown or [ambiguous](crate::guide::connecting#special-characters) URL, and the errors of the broker.
+/// For a connection string or an address that is meant for another client, the error shows the URL to write. No error
+/// contains the password.
 pub async fn open(url: &str) -> Result<Broker> {
     Connector::new(Settings::new(url)).connect_boxed().await
 }
@@ -141,35 +142,31 @@ impl Connector {
             return Err(malformed_url(advice));
         }
         match feature {
-            "memory" => self.run(Dialect::STANDARD, crate::drivers::memory::connect).await,
+            "memory" => self.run(crate::drivers::memory::connect).await,
             #[cfg(feature = "rabbitmq")]
-            "rabbitmq" => {
-                self.run(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::connect).await
-            }
+            "rabbitmq" => self.run(crate::drivers::rabbitmq::connect).await,
             #[cfg(feature = "amqp10")]
-            "amqp10" => self.run(Dialect::STANDARD, crate::drivers::amqp10::connect).await,
+            "amqp10" => self.run(crate::drivers::amqp10::connect).await,
             #[cfg(feature = "postgres")]
-            "postgres" => {
-                self.run(crate::drivers::postgres::DIALECT, crate::drivers::postgres::connect).await
-            }
+            "postgres" => self.run(crate::drivers::postgres::connect).await,
             #[cfg(feature = "redis")]
-            "redis" => self.run(Dialect::STANDARD, crate::drivers::redis::connect).await,
+            "redis" => self.run(crate::drivers::redis::connect).await,
             #[cfg(feature = "bullmq")]
-            "bullmq" => self.run(Dialect::STANDARD, crate::drivers::bullmq::connect).await,
+            "bullmq" => self.run(crate::drivers::bullmq::connect).await,
             #[cfg(feature = "kafka")]
-            "kafka" => self.run(Dialect::STANDARD, crate::drivers::kafka::connect).await,
+            "kafka" => self.run(crate::drivers::kafka::connect).await,
             #[cfg(feature = "nats")]
             "nats" => {
                 let settings = crate::drivers::nats::join_urls(self.settings)?;
-                Self { settings, ..self }.run(Dialect::STANDARD, crate::drivers::nats::connect).await
+                Self { settings, ..self }.run(crate::drivers::nats::connect).await
             }
             #[cfg(feature = "sqlite")]
             "sqlite" => {
                 let settings = crate::drivers::sqlite::encode_path(self.settings)?;
-                Self { settings, ..self }.run(Dialect::STANDARD, crate::drivers::sqlite::connect).await
+                Self { settings, ..self }.run(crate::drivers::sqlite::connect).await
             }
             #[cfg(feature = "sqs")]
-            "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
+            "sqs" => self.run(crate::drivers::sqs::connect).await,
             feature => {
                 let slashes = if rest.starts_with("//") { "//" } else { "" };
                 Err(invalid(format!(
@@ -184,7 +181,7 @@ impl Connector {
         let url = self.settings.url.clone();
         let connect = schemes::find_registered(scheme)
             .map_err(|error| foreign::advise(&url).map_or(error, malformed_url))?;
-        self.run(Dialect::STANDARD, |endpoint| async move {
+        self.run(|endpoint| async move {
             let first_connect = FirstConnect::new(&endpoint);
             let request = ConnectRequest::new(url, endpoint);
             let attempt = || async {
@@ -197,23 +194,22 @@ impl Connector {
 
     async fn run<F: Future<Output = Result<Broker>>>(
         self,
-        dialect: Dialect,
         connect: impl FnOnce(Endpoint) -> F,
     ) -> Result<Broker> {
         let Self { settings, credentials, on_event, prepare, find_catalog } = self;
         let feature = schemes::feature(&split_scheme(&settings.url).0);
-        let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings, dialect)? };
+        let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings)? };
         endpoint.retention.check_broker(feature)?;
-        let (clarity, catalog) = (endpoint.url.clarity, find_catalog.and_then(|find| find(&endpoint)));
+        let catalog = find_catalog.and_then(|find| find(&endpoint));
         let deploy = match prepare {
-            Some(prepare) => prepare(endpoint.clone()).await.map_err(|error| clarity.conceal(error))?,
+            Some(prepare) => prepare(endpoint.clone()).await?,
             None => None,
         };
         let compression = endpoint.compression;
         // Only the driver of another crate knows which parts of its URL are secret.
         let location = feature.map(|_| endpoint.url.location());
         let connected = Box::pin(connect(endpoint)).await;
-        let broker = connected.map_err(|error| explain_paused_time(clarity.conceal(error)))?;
+        let broker = connected.map_err(explain_paused_time)?;
         if let Some(deploy) = deploy {
             broker.deploy_with(deploy);
         }

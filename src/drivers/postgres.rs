@@ -50,16 +50,12 @@ use crate::connection::Settings;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
-use crate::network::url::{Clarity, Dialect, invalid, split_scheme};
+use crate::network::url::{invalid, split_scheme};
 use crate::precompiled::Precompiled;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](crate::guide::brokers::postgres#migrate) an older
 /// one. It can run again.
 pub const SCHEMA: &str = schema::script::WHOLE;
-
-/// As in libpq, only `@` ends the login.
-pub(crate) const DIALECT: Dialect =
-    Dialect { plain_in_login: "#/?", has_fragments: false, has_binary_passwords: true };
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///
@@ -126,7 +122,7 @@ impl Postgres {
                 )
             });
         }
-        let endpoint = Endpoint::new(Settings::new(url), DIALECT)?;
+        let endpoint = Endpoint::new(Settings::new(url))?;
         let postgres = Self { endpoint, config: None };
         postgres.options().map(|_| postgres)
     }
@@ -172,8 +168,7 @@ impl Postgres {
     #[inline(never)]
     fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
         Box::pin(async move {
-            let connected = backend::connect(self.options()?).await;
-            let broker = connected.map_err(|error| self.endpoint.url.clarity.conceal(error))?;
+            let broker = backend::connect(self.options()?).await?;
             Ok(broker.with_compression(self.endpoint.compression))
         })
     }
@@ -184,17 +179,14 @@ impl Postgres {
                 std::env::var_os(name).filter(|_| self.config.is_none() || name.starts_with("PGSSL"))?;
             Some(value.to_string_lossy().into_owned())
         };
-        let options =
-            Options::read(self.endpoint.clone(), &self.config.clone().unwrap_or_default(), &variable);
-        options.map_err(|error| self.endpoint.url.clarity.conceal(error))
+        Options::read(self.endpoint.clone(), &self.config.clone().unwrap_or_default(), &variable)
     }
 }
 
 /// Hides the user and the password.
 impl fmt::Debug for Postgres {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let url = &self.endpoint.url;
-        let hosts = url.hosts.iter().map(|host| &host.name).filter(|_| url.clarity == Clarity::Clear);
+        let hosts = self.endpoint.url.hosts.iter().map(|host| &host.name);
         f.debug_struct("Postgres").field("hosts", &hosts.collect::<Vec<_>>()).finish_non_exhaustive()
     }
 }

@@ -46,7 +46,6 @@ mod topic;
 mod wait_queues;
 
 pub use config::Config;
-pub(crate) use config::DIALECT;
 pub use message::Properties;
 pub use options::RabbitMq;
 pub(crate) use options::connect;

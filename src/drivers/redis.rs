@@ -39,7 +39,7 @@ use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::redis_client::options::{DEFAULT_LEASE, Forms, Options};
 use crate::error::Result;
 use crate::network::tls::Trust;
-use crate::network::url::{Dialect, split_scheme};
+use crate::network::url::split_scheme;
 use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::redis";
@@ -111,11 +111,10 @@ impl Redis {
             };
             let trust = if self.ca_file.is_some() { Trust::FileOnly } else { Trust::FileAndSystem };
             let tls = self.ca_file.map(|file| Tls { ca_file: Some(file), ..Tls::default() });
-            let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
+            let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) })?;
             endpoint.lease = self.lease.or(endpoint.lease);
-            let (clarity, compression) = (endpoint.url.clarity, endpoint.compression);
-            let connecting = async { backend::connect(Options::new(endpoint, trust, FORMS)?).await };
-            Ok(connecting.await.map_err(|error| clarity.conceal(error))?.with_compression(compression))
+            let compression = endpoint.compression;
+            Ok(backend::connect(Options::new(endpoint, trust, FORMS)?).await?.with_compression(compression))
         })
     }
 }

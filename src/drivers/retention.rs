@@ -57,12 +57,9 @@ impl Retention {
 fn limits_are_checked_and_other_brokers_refuse_them() {
     use crate::connection::Settings;
     use crate::drivers::connecting::endpoint::Endpoint;
-    use crate::network::url::Dialect;
 
     const LIMITS: Retention = Retention { max_age: None, max_messages: Some(1) };
-    let read = |query: &str| {
-        Endpoint::new(Settings::new(format!("a://?dead_letter_max_{query}")), Dialect::STANDARD)
-    };
+    let read = |query: &str| Endpoint::new(Settings::new(format!("a://?dead_letter_max_{query}")));
     assert_eq!(read("messages=1").unwrap().retention, LIMITS);
     assert_eq!(read("age_days=3650").unwrap().retention.max_age, Some(Duration::from_secs(315_360_000)));
     for wrong in ["age_days=0", "age_days=3651", "messages=0", "messages=-1"] {

@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::error::{Chain, Error};
 
-pub(crate) const HIDDEN: &str = "[hidden]";
+const HIDDEN: &str = "[hidden]";
 
 /// Passwords, also percent-decoded and as `Debug` prints them. The longest is first, because it can contain another one.
 pub(crate) struct Passwords(Vec<String>);

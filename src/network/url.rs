@@ -1,6 +1,7 @@
 //! Reads the URL of any broker. No error contains a part of a password.
 //!
-//! The crate `url` does not fit: brokers have lists of hosts, and `+` in their parameters is no space.
+//! The crate `url` parses it, after the list of hosts, which that crate cannot read, is cut out. As in every URL, the login
+//! and the hosts end at the first `/`, `?` or `#`. An `@` after that may end a password, so such a URL is refused.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,8 +10,14 @@ use percent_encoding::percent_decode_str;
 
 use crate::error::{Error, ErrorKind, Result};
 
-const ENCODE: &str = "percent-encode special characters in the user name and password (`#` as `%23`, `/` as \
-                      `%2F`, `?` as `%3F`), and write `%40` for each `@` except the one before the host";
+const ENCODE: &str = "percent-encode special characters in the user name, the password, the path and the \
+                      parameters (`#` as `%23`, `/` as `%2F`, `?` as `%3F`, `@` as `%40`)";
+
+/// The only fragment that is allowed. It becomes a parameter, so drivers that do not know it refuse it.
+pub(crate) const INSECURE: &str = "#insecure";
+
+/// The endings of parameters whose values are secret.
+const SECRETS: [&str; 5] = ["password", "pwd", "secret", "token", "key"];
 
 /// The percent-decoded parts of `scheme://user:password@host-1,host-2:port/path?name=value`.
 #[derive(Clone, Default)]
@@ -19,7 +26,7 @@ pub(crate) struct Url {
     pub(crate) scheme: String,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
-    /// A password that is not UTF-8, in a [`Dialect`] that allows it. `password` overrides it.
+    /// A password that is not UTF-8, which only PostgreSQL allows. `password` overrides it.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     pub(crate) binary_password: Option<Vec<u8>>,
     pub(crate) hosts: Vec<Host>,
@@ -31,50 +38,10 @@ pub(crate) struct Url {
     pub(crate) extra_slashes: usize,
     /// The parameters that were not [taken](Self::take).
     pub(crate) parameters: Vec<(String, String)>,
-    /// The text after `#`, in a [`Dialect`] with fragments.
-    pub(crate) fragment: Option<String>,
-    pub(crate) clarity: Clarity,
+    /// The password and the values of secret parameters, before the settings have overridden them.
+    pub(crate) secrets: Vec<String>,
     /// True if a parameter is a password. After a plain `&`, the rest of it looks like another parameter.
     has_secret_parameter: bool,
-}
-
-/// The differences between the URLs of brokers.
-#[derive(Clone, Copy)]
-pub(crate) struct Dialect {
-    /// The characters among `#`, `/` and `?` that a login can have without percent-encoding.
-    pub(crate) plain_in_login: &'static str,
-    /// False if `#` is an ordinary character after the host.
-    pub(crate) has_fragments: bool,
-    /// False if a password must be UTF-8.
-    pub(crate) has_binary_passwords: bool,
-}
-
-impl Dialect {
-    pub(crate) const STANDARD: Self =
-        Self { plain_in_login: "", has_fragments: true, has_binary_passwords: false };
-}
-
-/// The certainty about the end of the login.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Clarity {
-    #[default]
-    Clear,
-    /// An `@` follows the host. So the host, the path and the parameters may be parts of a password.
-    Ambiguous,
-}
-
-impl Clarity {
-    /// Removes all details from an error, if they may quote a password.
-    pub(crate) fn conceal(self, error: Error) -> Error {
-        if self == Self::Clear {
-            return error;
-        }
-        let text = format!(
-            "the URL has an `@` after the host, probably from a password with special characters; {ENCODE} (the \
-             original error is hidden, as it may quote the password)"
-        );
-        Error::new(error.kind(), error.operation()).with_transient(error.is_transient()).with_message(text)
-    }
 }
 
 /// Returns the scheme in lower case, and the text after its colon.
@@ -84,54 +51,79 @@ pub(crate) fn split_scheme(url: &str) -> (String, &str) {
 }
 
 impl Url {
-    pub(crate) fn parse(text: &str, dialect: Dialect) -> Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
         let (scheme, rest) = split_scheme(text);
-        let (login, rest) = split_login(rest.strip_prefix("//").unwrap_or(rest), dialect)?;
-        let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
-        let clarity = if rest.contains('@') { Clarity::Ambiguous } else { Clarity::Clear };
-        let (password, binary_password) = match password.map(|text| decode("the password", text)) {
-            Some(Err(_)) if dialect.has_binary_passwords => {
-                (None, password.map(|text| percent_decode_str(text).collect()))
-            }
-            decoded => (decoded.transpose()?, None),
-        };
+        let rest = rest.strip_prefix("//").unwrap_or(rest);
+        let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        if rest.contains('@') {
+            return Err(invalid(format!(
+                "the URL is ambiguous, because it has an `@` after a `/`, `?` or `#`; {ENCODE}"
+            )));
+        }
+        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+        // `url` would remove them, and so change a password.
+        if [login, rest].iter().any(|part| part.contains(['\t', '\r', '\n'])) {
+            return Err(invalid("the URL contains a tab or a line break; remove it, or percent-encode it"));
+        }
+        // The scheme is a placeholder, too, because `url` has special rules for some.
+        let parsed = url::Url::parse(&format!("broker://{login}@hosts{rest}"))
+            .map_err(|error| invalid(format!("the URL is invalid: {error}; {ENCODE}")))?;
+
+        let hosts = Host::list(&decode("the host", hosts)?)?;
+        let path = parsed.path().strip_prefix('/').unwrap_or_default();
         let mut url = Self {
             scheme,
-            user: Some(decode("the user", user)?).filter(|user| !user.is_empty()),
-            password,
-            binary_password,
-            clarity,
+            user: Some(decode("the user", parsed.username())?).filter(|user| !user.is_empty()),
+            written_hosts: hosts.clone(),
+            hosts,
+            path: decode("the path", path)?,
+            extra_slashes: path.len() - path.trim_start_matches('/').len(),
             ..Self::default()
         };
-        url.read_address(rest, dialect).map_err(|error| clarity.conceal(error))?;
+        // `url` drops an empty password, but on NATS, a user without any is a token.
+        if let Some(password) = parsed.password().or(login.contains(':').then_some("")) {
+            url.read_password(password)?;
+        }
+        url.read_query(parsed.query().unwrap_or_default())?;
+        match parsed.fragment() {
+            None => {}
+            Some("insecure") => url.parameters.push((INSECURE.into(), String::new())),
+            Some(_) => return Err(invalid(format!("the URL contains a `#`; {ENCODE}"))),
+        }
         Ok(url)
     }
 
-    fn read_address(&mut self, mut rest: &str, dialect: Dialect) -> Result<()> {
-        if let Some((start, fragment)) = rest.split_once('#').filter(|_| dialect.has_fragments) {
-            (rest, self.fragment) = (start, Some(fragment.to_owned()));
-        }
-        let (rest, parameters) = rest.split_once('?').unwrap_or((rest, ""));
-        let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
-        self.hosts = Host::list(&decode("the host", hosts)?)?;
-        self.written_hosts = self.hosts.clone();
-        self.path = decode("the path", path)?;
-        self.extra_slashes = path.len() - path.trim_start_matches('/').len();
-        for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            let name = decode("a parameter", name)?;
-            self.has_secret_parameter |= names_a_password(&name);
-            self.parameters.push((name, decode("a parameter", value)?));
+    fn read_password(&mut self, encoded: &str) -> Result<()> {
+        match decode("the password", encoded) {
+            Ok(password) => {
+                self.secrets.push(password.clone());
+                self.password = Some(password);
+            }
+            Err(_) if matches!(&*self.scheme, "postgres" | "postgresql") => {
+                self.binary_password = Some(percent_decode_str(encoded).collect());
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Returns the parts that tell one system from another. Returns nothing if they may be parts of a password.
+    /// Does not use `query_pairs`, which reads `+` as a space, and replaces bytes that are not UTF-8.
+    fn read_query(&mut self, query: &str) -> Result<()> {
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+            let (name, value) = (decode("a parameter", name)?, decode("a parameter", value)?);
+            self.has_secret_parameter |= names_a_password(&name);
+            if SECRETS.iter().any(|end| name.to_lowercase().ends_with(end)) {
+                self.secrets.push(value.clone());
+            }
+            self.parameters.push((name, value));
+        }
+        Ok(())
+    }
+
+    /// Returns the parts that tell one system from another.
     pub(crate) fn location(&self) -> String {
         const NAMING: [&str; 7] = ["host", "hostaddr", "port", "dbname", "prefix", "domain", "group"];
-        if self.clarity == Clarity::Ambiguous {
-            return String::new();
-        }
         let hosts = self.hosts.iter().map(|host| match host.port {
             Some(port) => host.address(port).to_string(),
             None => host.name.clone(),
@@ -181,27 +173,6 @@ impl Url {
 /// Returns true for the name of a password, also if a mistyped `=` has made the value a part of that name.
 fn names_a_password(name: &str) -> bool {
     name.to_ascii_lowercase().split(['=', ':']).any(|part| part.ends_with("password"))
-}
-
-/// Returns the login, and the text after its `@`.
-fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
-    let Some(first) = text.find('@') else { return Ok(("", text)) };
-    let start = &text[..first];
-    let (address, query) = start.split_once('?').unwrap_or_default();
-    let has_hosts = address.split_once('/').is_some_and(|(hosts, _)| Host::list(hosts).is_ok());
-    let parameter = query.rsplit('&').next().unwrap_or_default();
-    let query = query.to_ascii_lowercase();
-    let is_in_parameter = ["password=", "password:", "password%3d"].iter().any(|start| query.contains(start))
-        || parameter.split_once('=').is_some_and(|(name, _)| has_hosts || name == "user");
-    if is_in_parameter || start.contains(['/', '?']) && !start.contains(':') {
-        return Ok(("", text));
-    }
-    let hosts_end = text[first..].find(['/', '?']).map_or(text.len(), |length| first + length);
-    let end = text[..hosts_end].rfind('@').unwrap_or(first);
-    if text[..end].contains(|c| "#/?".contains(c) && !dialect.plain_in_login.contains(c)) {
-        return Err(invalid(ENCODE));
-    }
-    Ok((&text[..end], &text[end + 1..]))
 }
 
 /// A host name, an IP address without brackets, or the path of a socket.
@@ -278,48 +249,53 @@ pub(crate) fn invalid(text: impl Into<String>) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{Clarity, Dialect, Url};
+    use super::Url;
 
     #[test]
     fn all_parts_are_read() {
-        let text = " REDIS://a%40b:p@%3A@one,two:99,[::1]:98,[::2],%2Ftmp/x%2Fy?a=1&b=+%26&a=2#end\n";
-        let mut url = Url::parse(text, Dialect::STANDARD).unwrap();
+        let text = " REDIS://a%40b:p@%3A@one,two:99,[::1]:98,[::2],%2Ftmp/x%2Fy?a=1&b=+%26&a=2#insecure\n";
+        let mut url = Url::parse(text).unwrap();
         assert_eq!((url.user.as_deref(), url.password.as_deref()), (Some("a@b"), Some("p@:")));
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(1).to_string()).collect();
         assert_eq!(hosts, ["one:1", "two:99", "[::1]:98", "[::2]:1", "/tmp:1"]);
-        assert_eq!((&*url.scheme, &*url.path, url.fragment.as_deref()), ("redis", "x/y", Some("end")));
+        assert_eq!((&*url.scheme, &*url.path), ("redis", "x/y"));
         assert_eq!(url.take("a").as_deref(), Some("2"));
         assert!(url.refuse_unknown("page").unwrap_err().to_string().contains("`b`"));
         assert_eq!(url.take("b").as_deref(), Some("+&"));
+        assert!(url.refuse_unknown("page").unwrap_err().to_string().contains("`#insecure`"));
     }
 
     #[test]
-    fn a_special_character_in_a_password_gets_a_hint_unless_the_dialect_allows_it() {
-        for password in ["1#x", "1/x", "1?x"] {
-            let text = format!("a://user:{password}@host/0");
-            assert!(Url::parse(&text, Dialect::STANDARD).err().unwrap().to_string().contains("%23"));
-            let url = Url::parse(&text, Dialect { plain_in_login: "#/?", ..Dialect::STANDARD }).unwrap();
-            assert_eq!((url.password.as_deref(), &*url.hosts[0].name), (Some(password), "host"));
-        }
-    }
-
-    #[test]
-    fn an_at_sign_after_the_host_is_accepted_as_ambiguous() {
-        for text in [
-            "a://user:password@host/a@b",
-            "a://host/a@b",
-            "a://host:1/d?a=b&c=d@e",
-            "a://host:1?user=me@server",
+    fn a_login_is_read_as_it_is_written() {
+        for (login, user, password) in [
+            ("", None, None),
+            ("@", None, None),
+            ("token@", Some("token"), None),
+            ("user:@", Some("user"), Some("")),
+            (":a:b@", None, Some("a:b")),
+            ("me@server:ü \\[^|&=+,%zz%@", Some("me@server"), Some("ü \\[^|&=+,%zz%")),
         ] {
-            let url = Url::parse(text, Dialect::STANDARD).unwrap();
-            assert!(url.hosts[0].name == "host" && url.clarity == Clarity::Ambiguous, "{text}");
+            let url = Url::parse(&format!("a://{login}host")).unwrap();
+            assert_eq!((url.user.as_deref(), url.password.as_deref()), (user, password), "{login}");
         }
     }
-}
 
-#[test]
-fn a_password_may_end_with_that_word() {
-    let dialect = Dialect { plain_in_login: "?", ..Dialect::STANDARD };
-    let url = Url::parse("postgres://me:my?password@host/shop", dialect).unwrap();
-    assert_eq!(url.password.as_deref(), Some("my?password"));
+    #[test]
+    fn an_ambiguous_url_is_refused_with_the_fix_and_without_its_text() {
+        for scheme in ["amqp", "postgres", "redis", "a"] {
+            for rest in [
+                "user:1#secret@host/0",
+                "user:1/secret@host/0",
+                "user:1?secret@host/0",
+                "user:a@secret/secret@host",
+                "secret/secret@host",
+                "secret:1/d?user=me@server",
+                "host?password=secret#secret",
+                "user:secret\nsecret@host",
+            ] {
+                let text = format!("{:?}", Url::parse(&format!("{scheme}://{rest}")).err().unwrap());
+                assert!(text.contains("percent-encode") && !text.contains("secret"), "{rest}: {text}");
+            }
+        }
+    }
 }

@@ -7,7 +7,7 @@ use crate::connection::Settings;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::fuzzing::{Parser, join, must, numbered};
 use crate::error::{Chain, Result};
-use crate::network::url::{Dialect, Url, split_scheme};
+use crate::network::url::{Url, split_scheme};
 
 pub(crate) const URL: Parser = Parser { check, samples, extremes };
 
@@ -26,7 +26,7 @@ fn check(input: &[u8]) -> Option<()> {
     let encoded = utf8_percent_encode(&password, NON_ALPHANUMERIC);
     let with_encoded = format!("{scheme}://user:{encoded}@{address}");
     if !address.contains('@')
-        && let Ok(found) = Url::parse(&with_encoded, Dialect::STANDARD)
+        && let Ok(found) = Url::parse(&with_encoded)
     {
         assert_eq!(found.password.as_ref(), Some(&password));
     }
@@ -43,31 +43,27 @@ fn check(input: &[u8]) -> Option<()> {
 
 /// Does the steps of `open` that come before the connection.
 pub(super) fn read(url: &str) -> Result<()> {
-    let read = |dialect, options: fn(Endpoint) -> Result<()>| {
-        let endpoint = Endpoint::new(Settings::new(url), dialect)?;
-        let clarity = endpoint.url.clarity;
-        options(endpoint).map_err(|error| clarity.conceal(error))
-    };
+    let read = |options: fn(Endpoint) -> Result<()>| options(Endpoint::new(Settings::new(url))?);
     match schemes::feature(&split_scheme(url).0) {
         #[cfg(feature = "amqp10")]
-        Some("amqp10") => read(Dialect::STANDARD, crate::drivers::amqp10::fuzz::options),
+        Some("amqp10") => read(crate::drivers::amqp10::fuzz::options),
         #[cfg(feature = "bullmq")]
-        Some("bullmq") => read(Dialect::STANDARD, crate::drivers::bullmq::fuzz::options),
+        Some("bullmq") => read(crate::drivers::bullmq::fuzz::options),
         #[cfg(feature = "kafka")]
-        Some("kafka") => read(Dialect::STANDARD, crate::drivers::kafka::fuzz::options),
+        Some("kafka") => read(crate::drivers::kafka::fuzz::options),
         #[cfg(feature = "nats")]
-        Some("nats") => read(Dialect::STANDARD, crate::drivers::nats::fuzz::options),
+        Some("nats") => read(crate::drivers::nats::fuzz::options),
         #[cfg(feature = "postgres")]
-        Some("postgres") => read(crate::drivers::postgres::DIALECT, crate::drivers::postgres::fuzz::options),
+        Some("postgres") => read(crate::drivers::postgres::fuzz::options),
         #[cfg(feature = "rabbitmq")]
-        Some("rabbitmq") => read(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::fuzz::options),
+        Some("rabbitmq") => read(crate::drivers::rabbitmq::fuzz::options),
         #[cfg(feature = "redis")]
-        Some("redis") => read(Dialect::STANDARD, crate::drivers::redis::fuzz::options),
+        Some("redis") => read(crate::drivers::redis::fuzz::options),
         #[cfg(feature = "sqlite")]
         Some("sqlite") => crate::drivers::sqlite::fuzz::options(url).map(drop),
         #[cfg(feature = "sqs")]
-        Some("sqs") => read(Dialect::STANDARD, crate::drivers::sqs::fuzz::options),
-        Some("memory") => read(Dialect::STANDARD, |endpoint| {
+        Some("sqs") => read(crate::drivers::sqs::fuzz::options),
+        Some("memory") => read(|endpoint| {
             let connected = futures::FutureExt::now_or_never(crate::drivers::memory::connect(endpoint));
             must("open the memory broker at once", connected.ok_or(())).map(drop)
         }),
@@ -77,17 +73,16 @@ pub(super) fn read(url: &str) -> Result<()> {
 
 /// Stands for a registered driver whose client library quotes the password.
 fn read_registered(url: &str) -> Result<()> {
-    let endpoint = Endpoint::new(Settings::new(url), Dialect::STANDARD)?;
+    let endpoint = Endpoint::new(Settings::new(url))?;
     let Some(password) = endpoint.url.password.clone() else { return Ok(()) };
     let error = invalid(format!("cannot log in with {password} or {password:?}"));
-    let clarity = endpoint.url.clarity;
-    Err(clarity.conceal(ConnectRequest::new(url.into(), endpoint).passwords().conceal(error)))
+    Err(ConnectRequest::new(url.into(), endpoint).passwords().conceal(error))
 }
 
 fn samples() -> Vec<Vec<u8>> {
     let urls = [
         "memory://?lease_ms=1000",
-        "jobs://one:7,[::1]:8/shop?api_key=a&tls_verify=ca#end",
+        "jobs://one:7,[::1]:8/shop?api_key=a&tls_verify=ca",
         "amqps://one,two:5671/%2F?heartbeat=3&verify=verify_peer&auth_mechanism=plain&channel_max=7",
         "amqp10://host//shop?connection_timeout=5&connection_name=a&publish_timeout_ms=9",
         "postgres://one:1,two/shop?sslmode=verify-ca&options[a]=b&connect_timeout=2&ssl_max_protocol_version=TLSv1.3",

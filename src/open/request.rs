@@ -10,17 +10,13 @@ use parking_lot::Mutex;
 use crate::connection::{ConnectionEvent, Credentials, Tls};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Escaped, Result};
-use crate::network::passwords::{HIDDEN, Passwords};
-use crate::network::url::{Clarity, Dialect, Url};
+use crate::network::passwords::Passwords;
 use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::broker::connect";
 
 /// The number of passwords to hide. An older connection may still report the one that it has used.
 const REMEMBERED: usize = 16;
-
-/// The endings of parameters whose values are hidden.
-const SECRETS: [&str; 5] = ["password", "pwd", "secret", "token", "key"];
 
 /// The address, the login and the settings for a [registered](crate::register_scheme) driver.
 ///
@@ -124,15 +120,10 @@ impl ConnectRequest {
     /// Logs an event, and passes it to the function of [`Connector::on_event`](crate::Connector::on_event). Removes
     /// passwords from it first.
     pub fn report(&self, event: ConnectionEvent) {
-        let (clarity, passwords) = (self.0.endpoint.url.clarity, self.passwords());
+        let passwords = self.passwords();
         let event = match event {
-            ConnectionEvent::Connected { .. } if clarity == Clarity::Ambiguous => {
-                ConnectionEvent::connected(HIDDEN)
-            }
             ConnectionEvent::Connected { host } => ConnectionEvent::connected(passwords.hide(&host)),
-            ConnectionEvent::Lost { error } => {
-                ConnectionEvent::lost(clarity.conceal(passwords.conceal(error)))
-            }
+            ConnectionEvent::Lost { error } => ConnectionEvent::lost(passwords.conceal(error)),
             ConnectionEvent::Blocked { reason } => ConnectionEvent::blocked(passwords.hide(&reason)),
             ConnectionEvent::Unblocked => event,
         };
@@ -157,18 +148,10 @@ impl ConnectRequest {
     /// Returns the passwords of the URL, of the settings and of the latest logins.
     pub(super) fn passwords(&self) -> Passwords {
         let logins = self.0.logins.lock();
-        // The URL as it was written has the passwords that the settings override.
-        let written = Url::parse(&self.0.url, Dialect::STANDARD).ok();
-        let of_urls = written.iter().chain([&self.0.endpoint.url]).flat_map(|url| {
-            let parameters = url
-                .parameters
-                .iter()
-                .filter(|(name, _)| SECRETS.iter().any(|end| name.to_lowercase().ends_with(end)));
-            parameters.map(|(_, value)| value).chain(&url.password)
-        });
+        let of_url = self.0.endpoint.url.secrets.iter().chain(&self.0.endpoint.url.password);
         // A token can also stand in the place of the user.
         let whole = Some(&self.0.url).filter(|url| url.contains('@'));
-        Passwords::new(of_urls.chain(logins.iter().map(|(password, ())| password)).chain(whole))
+        Passwords::new(of_url.chain(logins.iter().map(|(password, ())| password)).chain(whole))
     }
 }
 

@@ -153,7 +153,7 @@ async fn an_error_of_the_driver_loses_its_passwords() {
         ("leaky://me:s3cr3t%23%22@host", None),
         ("leaky://host?password=s3cr3t", Some("other-s3cr3t")),
         ("leaky://me:s3cr3t@host", Some("s3cr3t-s3c")),
-        ("leaky://me:a@s3cr3t/b@host", None),
+        ("leaky://me:a@s3cr3t@host", None),
         ("leaky://host?Token=s3cr3t", None),
         ("leaky://s3cr3t@host", None),
         ("leaky://me:s3c@host?password=s3cr3t%23", None),

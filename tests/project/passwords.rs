@@ -80,9 +80,12 @@ async fn a_part_of_a_password_that_looks_like_a_host_stays_hidden() {
 
 #[tokio::test]
 async fn a_special_character_in_a_password_gets_a_hint() {
-    for url in
-        ["amqp10://user:1?secret@localhost", "amqp://user:1/secret@localhost", "redis://:1#secret@localhost"]
-    {
+    for url in [
+        "amqp10://user:1?secret@localhost",
+        "postgres://user:1#secret@localhost",
+        "amqp://user:1/secret@localhost",
+        "redis://:1#secret@localhost",
+    ] {
         let text = format!("{:?}", windlass::open(url).await.unwrap_err());
         assert!(text.contains("percent-encode") && !text.contains("secret"), "{text}");
     }

@@ -474,7 +474,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 fn has_password(url: &str) -> bool {
     let address = url.split_once("://").map_or(url, |(_, address)| address);
     // On NATS, a login without a password is a token.
-    let is_nats = url.trim_start().to_lowercase().starts_with("nats:");
+    let is_nats = ["nats:", "tls:"].iter().any(|scheme| url.trim_start().to_lowercase().starts_with(scheme));
     address.rsplit_once('@').is_some_and(|(user, _)| is_nats || user.contains(':'))
         || address.contains("password=")
 }

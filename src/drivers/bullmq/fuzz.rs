@@ -16,7 +16,6 @@ use crate::drivers::fuzzing::{PROPERTIES, Parser, fields, join, must};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::servers::Servers;
 use crate::error::Result;
-use crate::network::url::Dialect;
 
 pub(crate) const JOB: Parser = Parser { check, samples, extremes };
 
@@ -29,7 +28,7 @@ pub(crate) fn options(endpoint: Endpoint) -> Result<()> {
 
 /// Returns a queue whose connection is never used, and so never opens.
 fn queue() -> Result<Arc<Queue>> {
-    let endpoint = Endpoint::new(Settings::new("bullmq://unused.invalid"), Dialect::STANDARD)?;
+    let endpoint = Endpoint::new(Settings::new("bullmq://unused.invalid"))?;
     let servers = Servers::new(options::read(endpoint)?.1, log_events!("windlass::bullmq", "Redis"));
     Ok(Arc::new(Queue {
         removes_failed_jobs: false,

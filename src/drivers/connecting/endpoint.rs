@@ -11,7 +11,7 @@ use crate::connection::{Compression, ConnectionEvent, Credentials, Settings, Tls
 use crate::drivers::retention::Retention;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::small_file;
-use crate::network::url::{Dialect, Host, Url, invalid};
+use crate::network::url::{Host, Url, invalid};
 use crate::text::Charset;
 
 /// The time limit for the credentials function.
@@ -42,8 +42,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) fn new(settings: Settings, dialect: Dialect) -> Result<Self> {
-        let mut url = Url::parse(&settings.url, dialect)?;
+    pub(crate) fn new(settings: Settings) -> Result<Self> {
+        let mut url = Url::parse(&settings.url)?;
         let mut of_url = Settings::default();
         for name in Settings::PARAMETERS {
             if let Some(value) = url.take(name) {
@@ -150,7 +150,7 @@ pub(crate) fn read_password(file: &Path) -> Result<String> {
 fn settings_override_the_url() {
     let read = |url, host: Option<&str>, port| {
         let settings = Settings { host: host.map(Into::into), port, lease_ms: Some(2), ..Settings::new(url) };
-        Endpoint::new(settings, Dialect::STANDARD).unwrap()
+        Endpoint::new(settings).unwrap()
     };
     for (url, host, port, expected) in [
         ("a://one:1,two", None, Some(2), "one:2,two:2"),

@@ -6,19 +6,17 @@ use super::endpoint::{Endpoint, STARTUP_LIMIT};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::network::url::Clarity;
 
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(2));
 
 pub(crate) struct FirstConnect {
     /// Zero means no limit.
     limit: Duration,
-    clarity: Clarity,
 }
 
 impl FirstConnect {
     pub(crate) fn new(endpoint: &Endpoint) -> Self {
-        Self { limit: endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT), clarity: endpoint.url.clarity }
+        Self { limit: endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT) }
     }
 
     /// Opens the first connection. Tries again after transient errors, until the time for the startup is over.
@@ -27,7 +25,7 @@ impl FirstConnect {
         let connecting = Box::pin(async {
             let mut attempt = 0_u32;
             loop {
-                match connect().await.map_err(|error| self.clarity.conceal(error)) {
+                match connect().await {
                     // A missing database or virtual host does not appear by itself.
                     Err(error) if error.is_transient() && error.kind() != ErrorKind::NotFound => {
                         last_error = error;

@@ -146,11 +146,8 @@ impl Options {
     /// Takes all parameters from the URL.
     pub(super) fn take(endpoint: &mut Endpoint) -> Result<Self> {
         let url = &mut endpoint.url;
-        if !url.path.is_empty() || url.fragment.is_some() {
-            return Err(invalid(
-                "the URL cannot contain a path or a `#`; use the form `kafka://host?group=billing`, and \
-                 encode `#` as `%23`",
-            ));
+        if !url.path.is_empty() {
+            return Err(invalid("the URL cannot contain a path; use the form `kafka://host?group=billing`"));
         }
         for (name, _) in &mut url.parameters {
             *name = usual_name(name).into();

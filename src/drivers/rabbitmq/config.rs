@@ -7,10 +7,7 @@ use crate::connection::{Compression, Credentials, Settings, Tls, environment, wi
 use crate::drivers::connecting::endpoint::{Endpoint, read_password};
 use crate::drivers::rabbitmq_rules::url::Parameters;
 use crate::error::{Error, ErrorKind, Result};
-use crate::network::url::{Address, Clarity, Dialect, Host};
-
-pub(crate) const DIALECT: Dialect =
-    Dialect { plain_in_login: "#", has_fragments: false, ..Dialect::STANDARD };
+use crate::network::url::{Address, Host};
 
 /// The settings of a connection to RabbitMQ.
 ///
@@ -59,8 +56,6 @@ pub struct Config {
     pub(super) startup_timeout: Option<Duration>,
     #[serde(skip)]
     pub(super) compression: Compression,
-    #[serde(skip)]
-    pub(super) clarity: Clarity,
 }
 
 impl Default for Config {
@@ -79,7 +74,6 @@ impl Default for Config {
             certificate_login: false,
             startup_timeout: None,
             compression: Compression::None,
-            clarity: Clarity::Clear,
         }
     }
 }
@@ -106,10 +100,9 @@ impl Config {
     ///
     /// `Invalid`, with the part that is wrong, and without the password.
     pub fn from_uri(uri: &str) -> Result<Self> {
-        let mut endpoint = Endpoint::new(Settings::new(uri), DIALECT)?;
+        let mut endpoint = Endpoint::new(Settings::new(uri))?;
         endpoint.retention.check_broker(Some("rabbitmq"))?;
-        let config =
-            Self::from_endpoint(&mut endpoint).map_err(|error| endpoint.url.clarity.conceal(error))?;
+        let config = Self::from_endpoint(&mut endpoint)?;
         let of_file = endpoint.password_file.as_deref().map(read_password).transpose()?;
         let config = config
             .with_login(Credentials { user: endpoint.url.user, password: of_file.or(endpoint.url.password) });
@@ -140,7 +133,6 @@ impl Config {
             certificate_login: parameters.certificate_login,
             startup_timeout: endpoint.startup_timeout,
             compression: endpoint.compression,
-            clarity: url.clarity,
             ..default
         })
     }
@@ -266,9 +258,6 @@ fn invalid(text: impl Into<String>) -> Error {
 /// Hides the user and the password.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.clarity == Clarity::Ambiguous {
-            return f.debug_struct("Config").finish_non_exhaustive();
-        }
         f.debug_struct("Config")
             .field("hosts", &self.hosts)
             .field("virtual_host", &self.virtual_host)

@@ -228,7 +228,7 @@ impl Open {
             let hosts = only.map_or_else(|| config.hosts(), |host| Ok(vec![host]))?;
             dialer.any(&hosts, limit, |host| Box::pin(log_in(&config, tls.as_ref(), host, purpose))).await
         };
-        let ((connection, peer), host) = connecting.await.map_err(|error| config.clarity.conceal(error))?;
+        let ((connection, peer), host) = connecting.await?;
         let watch = dialer.connected(purpose, &host);
         let events = report(connection.events_listener(), watch.clone());
         let _events = AbortOnDropHandle::new(tokio::spawn(events));

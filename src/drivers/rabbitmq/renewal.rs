@@ -99,7 +99,7 @@ impl Renewer {
                 false => Err(unusable("the token has expired or is about to, and no newer one is available")),
             };
         }
-        self.check_token(&config).await.map_err(|error| config.clarity.conceal(error))?;
+        self.check_token(&config).await?;
         let update = self.connection.update_secret(config.password.into(), "the token expires".into());
         let updated = within(&SystemClock, ANSWER_LIMIT, update).await;
         updated

@@ -9,7 +9,7 @@ use crate::connection::{Credentials, Tls, Verify};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::network::tls::Trust;
-use crate::network::url::{Address, Host, Url, invalid, wrong_value};
+use crate::network::url::{Address, Host, INSECURE, Url, invalid, wrong_value};
 
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
@@ -113,7 +113,7 @@ fn take_tls(endpoint: &mut Endpoint) -> Result<()> {
     if take_flag(url, "ssl_check_hostname")? == Some(false) && has_ca {
         tls.verify = Some(Verify::Ca);
     }
-    let is_insecure = url.fragment.as_deref() == Some("insecure");
+    let is_insecure = url.take(INSECURE).is_some();
     if take_flag(url, "skip_verify")? == Some(true) || checks == Some(false) || is_insecure {
         tls.verify = Some(Verify::None);
     }
@@ -176,7 +176,7 @@ fn take_rest(url: &mut Url, forms: Forms) {
     url.user = url.user.take().or(url.take("username")).or(url.take("user"));
     url.password = url.password.take().or(url.take("password")).or(pass);
     url.parameters.retain(|(name, _)| !IGNORED.split(' ').any(|ignored| ignored == name));
-    if let Err(error) = url.refuse_unknown(forms.page).map_err(|error| url.clarity.conceal(error)) {
+    if let Err(error) = url.refuse_unknown(forms.page) {
         // After a plain `&`, the rest of a password looks like a parameter.
         let reason = error.message().filter(|_| !has_pass);
         tracing::warn!(target: LOG, reason, "ignoring an unknown parameter in the URL; check its spelling, \

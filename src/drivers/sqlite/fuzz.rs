@@ -4,8 +4,7 @@ use super::options::{Options, encode_path};
 use crate::connection::Settings;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
-use crate::network::url::Dialect;
 
 pub(crate) fn options(url: &str) -> Result<Options> {
-    Options::read(Endpoint::new(encode_path(Settings::new(url))?, Dialect::STANDARD)?)
+    Options::read(Endpoint::new(encode_path(Settings::new(url))?)?)
 }

@@ -48,7 +48,10 @@ pub(crate) fn encode_path(mut settings: Settings) -> Result<Settings> {
              the path as `%40`",
         ));
     }
-    settings.url = format!("sqlite:///{}", rest.replace('@', "%40").replace('#', "%23"));
+    // With plain slashes, the parser would resolve `..` against the root.
+    let (path, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+    let url = format!("sqlite:///{}{query}", path.replace('/', "%2F"));
+    settings.url = url.replace('@', "%40").replace('#', "%23");
     Ok(settings)
 }
 
@@ -116,6 +119,7 @@ mod tests {
             ("sqlite://./data/queue.db?mode=rw", "data/queue.db", Mode::Existing),
             ("sqlite:///data/queue.db?mode=ro&immutable=false", "/data/queue.db", Mode::ReadOnly),
             ("sqlite:/data/queue.db?lease_ms=2000", "/data/queue.db", Mode::CreateLater),
+            ("sqlite://../a\\b/../queue.db", "../a\\b/../queue.db", Mode::CreateLater),
             ("sqlite:file:queue.db", "queue.db", Mode::CreateLater),
             ("SQLite://me@home/a b,c#d%3F.db", "me@home/a b,c#d?.db", Mode::CreateLater),
         ] {

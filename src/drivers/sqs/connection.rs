@@ -26,7 +26,7 @@ use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::connecting::reconnect::{Link, Reconnecting};
 use crate::drivers::publishing::outcome::is_unknown;
 use crate::error::{Error, ErrorKind, Result};
-use crate::network::url::{Address, Dialect, Url, invalid};
+use crate::network::url::{Address, Url, invalid};
 
 /// The time limit for all tries of a request. The engine waits for 10 s.
 pub(super) const LIMIT: Duration = Duration::from_secs(9);
@@ -337,7 +337,7 @@ impl Intercept for Destination {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         if self.0.get().is_none() {
-            let url = Url::parse(context.request().uri(), Dialect::STANDARD)?;
+            let url = Url::parse(context.request().uri())?;
             let host = url.hosts.first().ok_or("the endpoint has no host")?;
             self.0.get_or_init(|| host.address(if url.scheme == "https" { 443 } else { 80 }));
         }

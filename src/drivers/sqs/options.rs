@@ -20,7 +20,7 @@ use crate::broker::Broker;
 use crate::connection::Tls;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
-use crate::network::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value};
+use crate::network::url::{Host, Url, invalid, split_scheme, wrong_value};
 
 /// The options of a connection to Amazon SQS.
 ///
@@ -162,11 +162,9 @@ async fn load_config(endpoint: &mut Endpoint) -> Result<SdkConfig> {
 /// Returns the region, which stands in the place of the host.
 pub(super) fn region(url: &Url) -> Result<Option<Region>> {
     let is_region = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    match (&url.written_hosts[..], &*url.path, &url.fragment) {
-        ([], "", None) => Ok(None),
-        ([Host { name, port: None }], "", None) if is_region(name) => {
-            Ok(Some(Region::new(name.to_lowercase())))
-        }
+    match (&url.written_hosts[..], &*url.path) {
+        ([], "") => Ok(None),
+        ([Host { name, port: None }], "") if is_region(name) => Ok(Some(Region::new(name.to_lowercase()))),
         _ => Err(invalid(
             "an SQS URL can contain only a region and parameters, not a queue or a database; write `sqs:`, \
              `sqs://eu-central-1` or `sqs://eu-central-1?endpoint=http://localhost:4566`",
@@ -177,7 +175,7 @@ pub(super) fn region(url: &Url) -> Result<Option<Region>> {
 /// Returns the parameter `endpoint`, with the host and the port of the settings.
 pub(super) fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
     let (text, url) = (endpoint.url.take("endpoint"), &endpoint.url);
-    let given = text.as_deref().map(|text| Url::parse(text, Dialect::STANDARD)).transpose()?;
+    let given = text.as_deref().map(Url::parse).transpose()?;
     if given
         .as_ref()
         .is_some_and(|given| !matches!((&*given.scheme, &given.hosts[..]), ("http" | "https", [_])))

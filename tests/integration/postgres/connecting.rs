@@ -231,8 +231,8 @@ async fn passwords_and_client_certificates_are_checked() {
     assert_refused(&server.url("over_tls:secret", "dbname="), ErrorKind::NotFound, "database").await;
 
     server.run("ALTER ROLE over_tls PASSWORD '1#a/b?c'").await;
-    assert_opens(&server.url("over_tls:1#a/b?c", "")).await;
-    Postgres::from_url(&server.url("over_tls:1#a/b?c", "")).unwrap().connect().await.unwrap();
+    assert_opens(&server.url("over_tls:1%23a%2Fb%3Fc", "")).await;
+    Postgres::from_url(&server.url("over_tls:1%23a%2Fb%3Fc", "")).unwrap().connect().await.unwrap();
 }
 
 #[tokio::test]

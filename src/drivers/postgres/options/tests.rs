@@ -6,17 +6,13 @@ use tokio_postgres::config::SslMode;
 
 use super::{Config, Credentials, Endpoint, Options, Result, url_of};
 use crate::connection::Settings;
-use crate::drivers::postgres::{DIALECT, Postgres};
+use crate::drivers::postgres::Postgres;
 
 fn read(url: &str, variables: &str) -> Result<Options> {
     let variable = |name: &str| {
         variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
     };
-    Options::read(
-        Endpoint::new(Settings::new(format!("postgres://{url}")), DIALECT)?,
-        &Config::new(),
-        &variable,
-    )
+    Options::read(Endpoint::new(Settings::new(format!("postgres://{url}")))?, &Config::new(), &variable)
 }
 
 fn hosts(url: &str, variables: &str) -> String {
