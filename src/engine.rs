@@ -127,11 +127,9 @@ impl<D: Driver> MessageSource for Engine<D> {
             limits.of_single_consumer.get_or_insert(limits.messages);
         }
         limits.ordered |= known.keys.is_left_to_consumer;
-        // The program can change the limits of a stream that already reads.
         if limits.reader == Reader::default() {
             limits.reader = known.prefetch.reader;
-        }
-        if limits.reader.counts_crashes {
+        } else if limits.reader.counts_crashes {
             self.0.driver.watch_crashes();
         }
         self.0.with(|state| {

@@ -47,7 +47,9 @@ pub(crate) use receipt::Issuer;
 pub(crate) use retry_in_place::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
-pub(crate) use state::{Blockage, ReadStats, SourceState, describe, engine_state, innermost, key_facts};
+pub(crate) use state::{
+    Blockage, ReadStats, SourceState, describe, engine_state, innermost, key_facts, tell_engine,
+};
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result, catch_started};

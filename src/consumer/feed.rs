@@ -24,9 +24,10 @@ use super::release;
 use super::report;
 use super::retry_limits::check_retries_of_stream;
 use super::retry_policy::RetryPolicy;
-use super::scheduler::Step;
+use super::scheduler::{Mode, Step};
 use super::settings::Settings;
 use super::settle::retry_in_place;
+use super::status::Status;
 use super::verdict::Verdict;
 use super::watcher;
 use crate::backoff::Backoff;
@@ -35,8 +36,8 @@ use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
 use crate::source::{
-    Background, Drops, FREE_RETRIES, Health, MessageSource, Nack, REQUEUE_PAUSES, Settlement, SourceState,
-    innermost, key_facts, settle,
+    Background, Drops, FREE_RETRIES, Health, MessageSource, Nack, REQUEUE_PAUSES, Reader, Settlement,
+    SourceState, innermost, key_facts, settle, tell_engine,
 };
 
 /// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
@@ -104,12 +105,12 @@ impl Feed {
     /// `batch` is empty before and after it, and only saves an allocation.
     pub(crate) async fn next(&self, batch: &mut Buffer) -> Result<Started> {
         let (control, Buffer(batch)) = (&*self.control, batch);
-        self.background.keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
         if let circling @ 1.. = self.circling.load(Relaxed) {
             intake::pause(control, REQUEUE_PAUSES.delay(circling, 0)).await;
         }
         let mut last = None;
         loop {
+            self.background.keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
             let interrupted = control.receivers.notified();
             let step = control.update(|state, now| self.advance(last.take(), batch, state, now));
             match step {
@@ -164,6 +165,11 @@ impl Feed {
         step
     }
 
+    /// Notes that the stream is gone. Its deliveries can still be settled.
+    pub(crate) fn end(&self) {
+        self.control.set_mode(Mode::Stopping);
+    }
+
     pub(crate) fn extend(&self, started: &Started) -> Caught {
         self.control.read(|state| state.keeper.extend(started.0.id))
     }
@@ -175,6 +181,8 @@ pub(crate) struct Buffer(Vec<Box<InFlight>>);
 
 /// Does for a stream what the tasks beside the workers do for a consumer. Returns only after a panic.
 async fn keep_house(control: Arc<Control>) {
+    // The end of the last runtime may have cut a release short.
+    control.update(|state, _| state.scheduler.end_release());
     let tasks = join4(
         neighbours::run(&control),
         watcher::run(&control),
@@ -243,22 +251,13 @@ impl Feed {
         Started(mut in_flight): Started,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
         let control = Arc::clone(&self.control);
-        // The settlement starts under the lock, so that neither the next message of its key nor a suspect can overtake it.
-        let settling = control.update(|state, now| {
-            lifecycle::end(&control, slice::from_mut(&mut in_flight), state, now);
-            if control.rules.stays_in_place(&in_flight) {
-                return None;
-            }
-            self.note_return(&in_flight, state);
-            state.scheduler.leave(&in_flight);
-            Some(settle(&*control.source, state.keeper.remove(in_flight.id), &in_flight.verdict.settlement))
-        });
-        let settling = match settling {
-            Some(settling) => Some((settling, in_flight)),
-            None => {
-                retry_in_place(&control, in_flight);
-                None
-            }
+        let settling = if control.rules.stays_in_place(&in_flight) {
+            control
+                .update(|state, now| lifecycle::end(&control, slice::from_mut(&mut in_flight), state, now));
+            retry_in_place(&control, in_flight);
+            None
+        } else {
+            Some((self.start_settlement(&mut in_flight), in_flight))
         };
         let reported = settling.map(|(settling, in_flight)| async move {
             let result = settling.await;
@@ -269,6 +268,27 @@ impl Feed {
             result
         });
         OptionFuture::from(reported).map(|result| result.unwrap_or(Ok(())))
+    }
+
+    /// Passes a verdict to the source.
+    fn start_settlement(&self, in_flight: &mut Box<InFlight>) -> Caught {
+        let control = &*self.control;
+        let (receipt, is_waited_for) = control.update(|state, now| {
+            lifecycle::end(control, slice::from_mut(in_flight), state, now);
+            self.note_return(in_flight, state);
+            // Neither the next message of its key nor a suspect may overtake the settlement. Any other message saves a lock.
+            let is_waited_for =
+                in_flight.place.key.is_some() || state.scheduler.status(now) != Status::Running;
+            if !is_waited_for {
+                state.scheduler.leave(in_flight);
+            }
+            (state.keeper.remove(in_flight.id), is_waited_for)
+        });
+        let settling = settle(&*control.source, receipt, &in_flight.verdict.settlement);
+        if is_waited_for {
+            control.update(|state, _| state.scheduler.leave(in_flight));
+        }
+        settling
     }
 
     /// Counts a message that returns without a delay. If the loop does nothing else, it would run at full speed.
@@ -294,10 +314,11 @@ impl Drop for Feed {
     /// Returns the messages that wait for their key, or that are set aside.
     fn drop(&mut self) {
         self.background.stop();
+        tell_engine(self.source(), Reader { is_loop: false, ..self.control.rules.reader });
         let receipts = self.control.update(|state, _| state.keeper.remove_all());
         if key_facts(self.source()).is_left_to_consumer && !receipts.is_empty() {
-            // Only a release keeps their order. An engine finishes it in a task of its own.
-            drop(innermost(self.source()).release_with(receipts).now_or_never());
+            // Only a release keeps their order. An engine starts it at once, and finishes it in a task of its own.
+            drop(innermost(self.source()).release_with(receipts));
         } else {
             let requeue = Nack::requeue_now("released").into();
             receipts.into_iter().for_each(|receipt| drop(settle(self.source(), Some(receipt), &requeue)));

@@ -47,7 +47,7 @@ pub(super) struct InFlight {
     /// on, the message may be the reason for a loss.
     pub(super) has_started: bool,
     pub(super) call: Call,
-    /// Set once for each call, or for a return to the queue without one.
+    /// A requeue, until a call or a release gives the message its own verdict.
     pub(super) verdict: Verdict,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Notes {
 
 /// The current call for a message, or its time with the loop of a stream.
 pub(super) struct Call {
-    /// False if the program does not get the message.
+    /// True if the program gets the message. A payload that cannot be decoded clears it again.
     pub(super) is_made: bool,
     /// True if the message waits until the call for its earlier delivery ends.
     pub(super) must_wait: bool,

@@ -11,6 +11,7 @@ use super::control::{Control, State};
 use super::in_flight::InFlight;
 use super::report::report;
 use super::status::{PauseReason, Status, ThrottleReason};
+use super::verdict::Verdict;
 use crate::error::{Chain, Escaped, catch_async};
 use crate::source::{Nack, Receipt};
 use crate::warnings::limited_warn;
@@ -44,8 +45,8 @@ fn begin(state: &mut State, now: Instant) -> Option<(Vec<Box<InFlight>>, Vec<Rec
     let mut messages = state.scheduler.begin_release()?;
     state.stalls.note_movement(now);
     for in_flight in &mut messages {
-        // A retry in place that began during a shutdown still has the outcome of its call.
-        in_flight.verdict.settlement = Nack::requeue_now(cause).into();
+        // A message that has failed during a shutdown is reported only now, so it keeps its outcome.
+        in_flight.verdict = Verdict::new(in_flight.verdict.outcome.clone(), Nack::requeue_now(cause));
         if !in_flight.call.is_made {
             in_flight.call.ended = now;
         }

@@ -19,6 +19,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
+use std::mem::take;
 use std::time::Instant;
 
 pub(super) use gate::Mode;
@@ -57,7 +58,7 @@ pub(super) enum Step {
 ///
 /// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a
 /// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
-/// no waiting message may start. Call [`advance`](Self::advance) after each change, and at the
+/// no waiting message may start, or once after each retry in place. Call [`advance`](Self::advance) after each change, and at the
 /// [`deadline`](Self::deadline).
 pub(super) struct Scheduler {
     rules: Rules,
@@ -68,6 +69,8 @@ pub(super) struct Scheduler {
     backlog: Backlog,
     releases: Releases,
     isolator: Isolator,
+    /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
+    has_retried: bool,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -375,6 +378,7 @@ impl Scheduler {
             backlog: Backlog::new(rules.per_key),
             releases: Releases::default(),
             isolator: Isolator::default(),
+            has_retried: false,
             is_pausing: false,
             receiving: 0,
             running: 0,
@@ -414,13 +418,15 @@ impl Scheduler {
     /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.isolate(now);
-        if self.may_start(now) {
+        let receives_first = take(&mut self.has_retried) && self.wanted(for_all, now) > 0;
+        if self.may_start(now) && !receives_first {
             (0..self.next_call(now)).for_each(|_| batch.extend(self.backlog.pop()));
         }
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
-            first.suspicion = self.isolator.start(number, now);
+            first.suspicion = self.isolator.start(number, &self.rules, now);
             self.rates.start(now);
+            self.has_retried = self.rules.order == Order::ByKeyThroughRetries && batch[0].has_started;
             self.running += 1;
             self.started += batch.len();
             self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();

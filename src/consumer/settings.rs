@@ -28,7 +28,9 @@ use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::MAX_DELIVERIES;
-use crate::source::{MessageSource, Prefetch, Reader, SourceState, adapt, engine_state, key_facts};
+use crate::source::{
+    MessageSource, Prefetch, Reader, SourceState, adapt, engine_state, key_facts, tell_engine,
+};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -118,12 +120,10 @@ impl Settings {
             self.ordered_by.get_or_insert(KeyOf::Own);
         }
         let mut rules = self.rules(&source);
-        if self.is_loop && rules.order == Order::None {
-            // The limits of the program stay as they are, which only an engine shows.
-            if rules.has_engine {
-                self.source.set_prefetch(Prefetch { reader: rules.reader, ..source.prefetch });
-            }
-        } else if !self.source.set_prefetch(rules.prefetch()) {
+        tell_engine(&*self.source, rules.reader);
+        // A stream without keys holds no backlog, so the limits of its program stay as they are.
+        let sets_limits = !self.is_loop || rules.order != Order::None;
+        if sets_limits && !self.source.set_prefetch(rules.prefetch()) {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by.take());

@@ -1,6 +1,6 @@
 //! Decides how a message is settled, from its result and the policy. Consumers and streams share this.
 //!
-//! Does no I/O, takes no lock, and reads no clock. Nothing changes a verdict afterwards.
+//! Does no I/O, takes no lock, and reads no clock. `settle.rs` carries the verdict out.
 
 use std::time::{Duration, Instant, SystemTime};
 

@@ -85,3 +85,9 @@ impl Receiver {
         }
     }
 }
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.feed.end();
+    }
+}

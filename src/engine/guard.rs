@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::driver::Driver;
 use super::shared::{LOG, Shared};
-use crate::source::{DropGuard, Receipt};
+use crate::message::Message;
+use crate::source::{DropGuard, Nack, Receipt};
 use crate::warnings::limited_warn;
 
 impl<D: Driver> Shared<D> {
@@ -46,7 +47,14 @@ impl<D: Driver> Shared<D> {
     fn settle_dropped(self: &Arc<Self>, receipt: Receipt) -> bool {
         let Some(message) = self.with(|state| state.buffer.message(&receipt).cloned()) else { return false };
         let watched = self.watched.borrow().clone();
-        drop(self.settle("nack", &[receipt], &self.drops.nack(&message, &watched).into()));
+        // A consumer can cancel the `receive` of its wrapper at any time, which must not reorder its keys.
+        let keeps_place = watched.has_order() && watched.prefetch.reader.is_behind_wrapper;
+        let nack = if keeps_place {
+            Nack::requeue_now(Message::DROPPED)
+        } else {
+            self.drops.nack(&message, &watched)
+        };
+        drop(self.settle("nack", &[receipt], &nack.into()));
         true
     }
 }

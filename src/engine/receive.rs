@@ -67,7 +67,7 @@ impl<D: Driver> Shared<D> {
             Phase::Open => {}
             // The last stream of a keyed queue may still be returning its messages, which later ones must not overtake.
             Phase::Released if state.releases > 0 && self.watched.borrow().keys.is_left_to_consumer => {
-                return Ok(false);
+                return state.fatal.clone().map_or(Ok(false), Err);
             }
             Phase::Released => {
                 state.phase = Phase::Open;

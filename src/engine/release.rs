@@ -18,8 +18,9 @@ const FLUSH_LIMIT: Duration = Duration::from_secs(4);
 const CLOSE_LIMIT: Duration = Duration::from_secs(7);
 
 impl<D: Driver> Shared<D> {
-    /// Stops the fetching, and requeues the messages of `receipts` and the buffer, unless a `receive` starts.
-    pub(super) async fn release(self: &Arc<Self>, receipts: Vec<Receipt>) -> Result<()> {
+    /// Stops the fetching, and requeues the messages of `receipts` and the buffer, unless a `receive` starts. The future
+    /// only waits for that, and may be dropped.
+    pub(super) fn release(self: &Arc<Self>, receipts: Vec<Receipt>) -> impl Future<Output = Result<()>> {
         let released = self.with(|state| {
             for receipt in &receipts {
                 DropGuard::disarm(receipt);
@@ -27,7 +28,7 @@ impl<D: Driver> Shared<D> {
             }
             self.start_release(state)
         });
-        self.limit("release", CALL_LIMIT * 2, released.map(first_error)).await
+        self.limit("release", CALL_LIMIT * 2, released.map(first_error))
     }
 
     pub(super) fn start_release(

@@ -173,8 +173,7 @@ impl MessageSource for Custom {
         }
     }
 
-    fn set_prefetch(&self, mut limits: Prefetch) -> bool {
-        limits.reader.is_behind_wrapper = self.receives.is_none();
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
         self.is_ordered.store(limits.ordered, Relaxed);
         self.source.set_prefetch(limits)
     }

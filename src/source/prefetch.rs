@@ -26,10 +26,11 @@ pub struct Prefetch {
     /// The whole prefetch of a keyed queue with a single active consumer, if the program has chosen it. Unlike `messages`, it
     /// depends on no other setting and on no measurement.
     pub(crate) of_single_consumer: Option<usize>,
+    /// Only [`tell_engine`](super::tell_engine) sets it. Limits without one leave it as it is.
     pub(crate) reader: Reader,
 }
 
-/// The consumer or the stream that has set the limits. The default stands for a tool, or for plain calls of `receive`.
+/// The consumer or the stream that reads a source. The default stands for a tool, or for plain calls of `receive`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Reader {
     /// True for a stream, whose loop takes the place of the workers.

@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{Capabilities, Destination, KeyFacts, MessageSource, Prefetch, RetryLimits};
+use super::{Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, RetryLimits};
 use crate::broker::QueueStats;
 use crate::error::Result;
 use crate::message::Message;
@@ -100,6 +100,13 @@ pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
 /// Returns the state of the engine behind all wrappers, if there is one.
 pub(crate) fn engine_state(source: &dyn MessageSource) -> Option<&watch::Sender<SourceState>> {
     innermost(source).watched_state()
+}
+
+/// Tells the engine behind all wrappers who reads it, and leaves its limits as they are. A wrapper may not pass that on.
+pub(crate) fn tell_engine(source: &dyn MessageSource, reader: Reader) {
+    let Some(limits) = engine_state(source).map(|state| state.borrow().prefetch) else { return };
+    let is_behind_wrapper = source.watched_state().is_none();
+    innermost(source).set_prefetch(Prefetch { reader: Reader { is_behind_wrapper, ..reader }, ..limits });
 }
 
 /// Lets the broker that has opened a source add what only it knows.

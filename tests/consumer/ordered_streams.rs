@@ -126,6 +126,39 @@ async fn a_retry_without_a_delay_does_not_starve_other_keys() {
 }
 
 #[tokio::test]
+async fn retries_that_are_always_due_starve_no_other_key_in_a_stream_or_a_consumer() {
+    for is_stream in [true, false] {
+        let work = keyed("kafka").await;
+        ["a", "b", "c"].into_iter().for_each(|key| work.publish_with_key(key, 1));
+        // Each call takes longer than the delay of the other key's retry.
+        let policy = RetryPolicy::delays([secs(1) / 100; 1_000]);
+        let _stream =
+            is_stream.then(|| run_loop(work.queue.source(), 1, policy.clone(), |number, _| number < 2));
+        let consumer = (!is_stream)
+            .then(|| work.slow_consumer(secs(1) / 10, |call| if call.number < 2 { down() } else { Ok(()) }));
+        let _consumer = consumer.map(|consumer| consumer.retry_policy(policy).start().unwrap());
+        work.clock.advance(secs(2)).await;
+        assert_eq!(work.queue.acked(), 1, "{is_stream}");
+    }
+}
+
+#[test]
+fn a_stream_with_waiting_messages_can_be_dropped_outside_of_its_runtime() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let memory = windlass::memory::MemoryBroker::new().like("rabbitmq").unwrap();
+    let deliveries = runtime.block_on(async {
+        memory.broker().create_keyed_queue("work", 1).await.unwrap();
+        memory.queue("work").publish(windlass::Message::new("").with_key("a"));
+        let mut deliveries = memory.queue("work").source().deliveries();
+        let delivery = deliveries.try_next().await.unwrap().unwrap();
+        delivery.nack(Nack::retry_after(HOUR, "down")).await.unwrap();
+        deliveries
+    });
+    drop(deliveries);
+    runtime.block_on(memory.queue("work").until(|queue| queue.stats().ready == 1)).unwrap();
+}
+
+#[tokio::test]
 async fn the_next_stream_of_a_source_begins_with_the_messages_that_the_last_one_held() {
     let work = keyed("rabbitmq").await;
     work.publish_with_key("a", 3);

@@ -189,6 +189,37 @@ async fn the_wait_for_a_killer_in_another_queue_names_that_queue() {
 }
 
 #[tokio::test]
+async fn other_queues_wait_for_a_prime_suspect_in_a_loop_that_collects_a_batch() {
+    let process = Process::like("rabbitmq");
+    let [first, second] = &process.queues;
+    first.publish(job("healthy", 0));
+    first.publish(job("suspect", 0));
+    for _ in 0..15 {
+        let source = first.source();
+        let healthy = source.receive().await.unwrap();
+        let _suspect = source.receive().await.unwrap();
+        source.release_with(vec![healthy.receipt]).await.unwrap();
+        first.cut_connections();
+    }
+    let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let _neighbour = QueueConsumer::with_codec(second.source(), Raw, succeed).start().unwrap();
+    let mut batches = first.source().deliveries().try_chunks(2);
+    let collecting = tokio::spawn(async move { (batches.try_next().await.unwrap().unwrap(), batches) });
+    while !collecting.is_finished() {
+        process.clock.advance(SECOND).await;
+    }
+    let (batch, _batches) = collecting.await.unwrap();
+    second.publish(job("other", 0));
+    process.clock.advance(SECOND * 10).await;
+    assert_eq!(second.acked(), 0);
+    for delivery in batch {
+        delivery.ack().await.unwrap();
+    }
+    process.clock.advance(SECOND).await;
+    assert_eq!(second.acked(), 1);
+}
+
+#[tokio::test]
 async fn a_long_job_beside_a_killer_is_not_dead_lettered() {
     let process = Process::like("rabbitmq");
     process.queues[0].publish(job("healthy", 300_000));

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::memory::{MemoryBroker, MemoryQueue};
-use windlass::source::{Delivery, Nack, Receipt};
+use windlass::source::{Delivery, Nack, Prefetch, Receipt};
 use windlass::{
     ConsumerHandle, Context, Error, ErrorKind, HandlerError, Message, MessageSource, MessageSourceExt,
     QueueConsumer, Result,
@@ -42,6 +42,9 @@ impl MessageSource for Wrapper {
     }
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
         self.inner.nack(receipt, nack)
+    }
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.inner.set_prefetch(Prefetch::default().with_messages(10).with_ordered(limits.ordered))
     }
     fn release(&self) -> BoxFuture<'_, Result<()>> {
         self.releases.fetch_add(1, SeqCst);
@@ -115,6 +118,25 @@ async fn a_message_at_which_a_wrapper_fails_waits_and_is_named() {
     assert!(logs.count(r#"id="a""#) > 0, "{}", logs.text());
     clock.advance(60 * SECOND).await;
     assert_eq!(queue.acked(), 3);
+}
+
+#[tokio::test]
+async fn a_message_of_an_ordered_source_is_never_postponed_for_a_cancelled_receive() {
+    let (clock, queue) = backlog();
+    let source = wrap(&queue, async |inner| {
+        let delivery = inner.receive().await?;
+        inner.clock().sleep(SECOND).await;
+        Ok(delivery)
+    });
+    let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer =
+        QueueConsumer::with_codec(source, Raw, succeed).ordered_by(|_| Some("key")).start().unwrap();
+    for _ in 0..3 {
+        clock.until_idle().await;
+        consumer.pause().await;
+        assert_eq!(queue.stats().ready, 3);
+        consumer.resume();
+    }
 }
 
 #[tokio::test]

@@ -18,6 +18,8 @@ pub(super) struct Isolator {
     /// True if a loop has kept a delivery beyond a time limit, and has held some ever since. A loop that collects a batch settles
     /// nothing before it gets more, so each of its batches waits only once.
     is_collecting: bool,
+    /// The number of a prime suspect that a loop holds. Its neighbours wait for it, even if the loop itself goes on.
+    held_by_loop: Option<(u64, Suspicion)>,
 }
 
 #[derive(Clone, Copy)]
@@ -64,7 +66,9 @@ impl Isolator {
     }
 
     pub(super) fn prime_suspect(&self) -> Option<Suspicion> {
-        Some(self.isolation.as_ref()?.suspicion).filter(|suspicion| suspicion.is_prime())
+        let isolated =
+            self.isolation.map(|isolation| isolation.suspicion).filter(|suspicion| suspicion.is_prime());
+        isolated.or(self.held_by_loop.map(|(_, suspicion)| suspicion))
     }
 
     pub(super) fn allows(&self, suspicion: Suspicion) -> bool {
@@ -99,15 +103,19 @@ impl Isolator {
     }
 
     /// Records the start of a message. Returns its suspicion if it runs alone.
-    pub(super) fn start(&mut self, number: u64, now: Instant) -> Option<Suspicion> {
+    pub(super) fn start(&mut self, number: u64, rules: &Rules, now: Instant) -> Option<Suspicion> {
         let Isolation { suspicion, stage, .. } = self.isolation.as_mut()?;
         *stage = Stage::Alone { number, until: after(now, suspicion.time_alone()) };
+        if rules.reader.is_loop && suspicion.is_prime() {
+            self.held_by_loop = Some((number, *suspicion));
+        }
         Some(*suspicion)
     }
 
     /// Records the settlement of a message. Returns true if it has run alone until now.
     pub(super) fn end(&mut self, message: u64, is_quiet: bool) -> bool {
         self.is_collecting &= !is_quiet;
+        self.held_by_loop.take_if(|(number, _)| *number == message);
         let Some(Isolation { stage, .. }) = &mut self.isolation else { return false };
         let was_alone = matches!(*stage, Stage::Alone { number, .. } if number == message);
         if was_alone {

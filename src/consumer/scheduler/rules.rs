@@ -43,13 +43,14 @@ pub(in crate::consumer) struct Rules {
 impl Rules {
     /// Returns the limits for the source.
     pub(in crate::consumer) fn prefetch(&self) -> Prefetch {
+        let for_workers = if self.reader.is_loop { 0 } else { self.concurrency * self.batch_size };
         Prefetch {
-            messages: self.max_waiting.saturating_add(self.concurrency * self.batch_size),
+            messages: self.max_waiting.saturating_add(for_workers),
             bytes: self.max_waiting_bytes,
             ordered: self.order != Order::None,
             partitions: self.partition_limits(),
             of_single_consumer: self.fixed_prefetch,
-            reader: self.reader,
+            reader: Reader::default(),
         }
     }
 
