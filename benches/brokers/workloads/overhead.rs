@@ -3,11 +3,12 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
+use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use windlass::clock::SystemClock;
 use windlass::engine::Engine;
-use windlass::{Context, HandlerError, Message, QueueConsumer};
+use windlass::{Context, HandlerError, Message, MessageSourceExt, QueueConsumer};
 
 use crate::free_queue::FreeQueue;
 use crate::job::Task;
@@ -31,16 +32,19 @@ pub(crate) struct Case {
     has_keys: bool,
     /// The handler yields once, like one that waits for I/O.
     yields: bool,
+    /// A loop over a stream takes the place of the consumer.
+    is_stream: bool,
 }
 
 impl Case {
-    const PLAIN: Self = Self { messages: 0, threads: 1, has_keys: false, yields: false };
+    const PLAIN: Self = Self { messages: 0, threads: 1, has_keys: false, yields: false, is_stream: false };
 
-    pub(super) const ALL: [(&str, Self); 4] = [
+    pub(super) const ALL: [(&str, Self); 5] = [
         ("no keys", Self::PLAIN),
         ("keys", Self { has_keys: true, ..Self::PLAIN }),
         ("no keys, yield", Self { yields: true, ..Self::PLAIN }),
         ("keys, yield", Self { has_keys: true, yields: true, ..Self::PLAIN }),
+        ("stream", Self { is_stream: true, ..Self::PLAIN }),
     ];
 
     pub(super) fn with_messages(self, messages: usize) -> Self {
@@ -90,6 +94,7 @@ pub(crate) async fn run(is_plain: bool, case: Case) -> Measurement {
     let meter = Meter::start();
     let consumed = match is_plain {
         true => runtime.spawn(consume_in_loop(backlog, case)),
+        false if case.is_stream => runtime.spawn(consume_stream(backlog)),
         false => runtime.spawn(consume(backlog, case)),
     };
     consumed.await.unwrap();
@@ -121,6 +126,15 @@ async fn consume(backlog: &'static FreeQueue, Case { has_keys, yields, .. }: Cas
     }
     let _consumer = consumer.start().unwrap();
     backlog.all_acked.cancelled().await;
+}
+
+async fn consume_stream(backlog: &'static FreeQueue) {
+    let payloads = Arc::new(Engine::new(backlog, Arc::new(SystemClock))).payloads();
+    let handling = payloads.try_for_each(async |(payload, delivery)| {
+        handle(payload, false).await.unwrap();
+        delivery.ack().await
+    });
+    backlog.all_acked.run_until_cancelled(handling).await.transpose().unwrap();
 }
 
 async fn consume_in_loop(backlog: &'static FreeQueue, Case { yields, .. }: Case) {
