@@ -12,16 +12,17 @@ mod schemes;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 pub use request::ConnectRequest;
 pub use schemes::register_scheme;
 
-use crate::broker::{Broker, Catalog, Deploy};
+use crate::broker::{Broker, Catalog, Deploy, Migration};
 use crate::clock::is_tokio_paused;
 use crate::connection::{ConnectionEvent, Credentials, Settings};
-use crate::drivers::connecting::endpoint::{Endpoint, GetCredentials, OnEvent};
+use crate::drivers::connecting::endpoint::{Endpoint, GetCredentials, OldSchema, OnEvent};
 use crate::drivers::connecting::first_connect::FirstConnect;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::split_scheme;
@@ -51,6 +52,8 @@ use crate::precompiled::Precompiled;
 /// | a scheme from [`register_scheme`] | your own driver | |
 ///
 /// Each URL can have the parameters of [`Settings`], besides those of its broker. [`Connector`] has more options.
+///
+/// On PostgreSQL and SQLite, this also [migrates](Connector::auto_migrate) the schema of an earlier release.
 ///
 /// # Errors
 ///
@@ -83,6 +86,7 @@ pub struct Connector {
     settings: Settings,
     credentials: Option<GetCredentials>,
     on_event: Option<OnEvent>,
+    old_schema: OldSchema,
     prepare: Option<Prepare>,
     find_catalog: Option<FindCatalog>,
 }
@@ -96,7 +100,14 @@ type FindCatalog = Arc<dyn Fn(&Endpoint) -> Option<Catalog> + Send + Sync>;
 impl Connector {
     /// Uses these settings.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, credentials: None, on_event: None, prepare: None, find_catalog: None }
+        Self {
+            settings,
+            credentials: None,
+            on_event: None,
+            old_schema: OldSchema::Migrate,
+            prepare: None,
+            find_catalog: None,
+        }
     }
 
     /// Calls a function for the login of each connection, so that rotated passwords are used. The call may take up to
@@ -113,6 +124,31 @@ impl Connector {
     pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
         self.on_event = Some(Arc::new(observe));
         self
+    }
+
+    /// Sets whether [`connect`](Self::connect) migrates an old schema of PostgreSQL or SQLite. Default: true.
+    ///
+    /// It does so only if the user may, and if no table stays locked for long. A schema that remains old causes a warning,
+    /// or the error `Unsupported` if this release cannot run on it.
+    pub fn auto_migrate(mut self, migrates: bool) -> Self {
+        self.old_schema = if migrates { OldSchema::Migrate } else { OldSchema::Report };
+        self
+    }
+
+    /// Connects, runs [`Broker::migrate`] and disconnects, as `windlass migrate` does. This also works for a schema that
+    /// [`connect`](Self::connect) refuses.
+    ///
+    /// `lock_wait` limits the wait for open transactions. On PostgreSQL, publishers and consumers can be held up for this
+    /// long. SQLite always waits for at least 30 s.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`connect`](Self::connect) and of [`Broker::migrate`].
+    pub async fn migrate(self, lock_wait: Duration) -> Result<Option<Migration>> {
+        let broker = Self { old_schema: OldSchema::Ignore, ..self }.connect_boxed().await?;
+        let migration = broker.migrate_with_lock_wait(lock_wait).await;
+        let closed = broker.close().await;
+        migration.and_then(|migration| closed.map(|()| migration))
     }
 
     /// Connects. Later, lost connections are opened again without a limit.
@@ -196,9 +232,9 @@ impl Connector {
         self,
         connect: impl FnOnce(Endpoint) -> F,
     ) -> Result<Broker> {
-        let Self { settings, credentials, on_event, prepare, find_catalog } = self;
+        let Self { settings, credentials, on_event, old_schema, prepare, find_catalog } = self;
         let feature = schemes::feature(&split_scheme(&settings.url).0);
-        let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings)? };
+        let endpoint = Endpoint { credentials, on_event, old_schema, ..Endpoint::new(settings)? };
         endpoint.retention.check_broker(feature)?;
         let catalog = find_catalog.and_then(|find| find(&endpoint));
         let deploy = match prepare {

@@ -210,7 +210,7 @@ pub trait Backend: Send + Sync + 'static {
         fail(cannot_declare())
     }
 
-    /// See [`Broker::migrate_with_lock_wait`](super::Broker::migrate_with_lock_wait).
+    /// See [`Connector::migrate`](crate::Connector::migrate).
     #[doc(hidden)]
     fn migrate(&self, _lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
         Box::pin(ready(Ok(None)))

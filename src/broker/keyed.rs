@@ -68,7 +68,7 @@ impl Broker {
     /// - `Invalid` if the limit is not between 1 and 10,000, if a plain queue has this name, or if you ask for order and the
     ///   queue has a higher limit.
     /// - `Unsupported` on NATS, BullMQ, standard SQS queues and over `amqp10://`, for a limit above 1 on RabbitMQ, Kafka and
-    ///   SQS, and on PostgreSQL and SQLite until an old schema is [migrated](Self::migrate).
+    ///   SQS, and on PostgreSQL until [`migrate`](Self::migrate) has indexed a large table from before 0.1.3.
     pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
         let wanted = check(CREATE, queue, max_per_key)?;
         self.check_new_name(CREATE, queue)?;

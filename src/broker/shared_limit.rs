@@ -70,8 +70,7 @@ impl Broker {
     /// # Errors
     ///
     /// `Invalid` if `calls` or `period` is 0, or the name does not have 1 to 200 bytes. `Refused` without the permission.
-    /// `Unsupported` except on PostgreSQL, SQLite, Redis and in memory, and on PostgreSQL until an old schema is
-    /// [migrated](Self::migrate).
+    /// `Unsupported` except on PostgreSQL, SQLite, Redis and in memory.
     pub async fn shared_limit(&self, name: &str, calls: u32, period: Duration) -> Result<SharedLimit> {
         check(name, calls, period)?;
         let spacing = Spacing::new(calls, period.min(LONGEST_WAIT));

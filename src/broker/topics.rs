@@ -17,8 +17,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// The errors of [`publish`](Self::publish). `Unsupported` on Kafka, SQS and BullMQ, and on PostgreSQL until an old
-    /// schema is [migrated](Self::migrate).
+    /// The errors of [`publish`](Self::publish). `Unsupported` on Kafka, SQS and BullMQ.
     pub async fn broadcast(&self, topic: &str, message: impl Into<Message>) -> Result<()> {
         check_name("broadcast", topic)?;
         let backend = self.backend("broadcast")?;

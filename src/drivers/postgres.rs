@@ -12,6 +12,7 @@ mod changes;
 mod checks;
 mod connection;
 mod driver;
+mod durability;
 mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -20,6 +21,7 @@ mod keyed;
 mod limits;
 mod member;
 mod message;
+mod migrations;
 mod notifier;
 mod once;
 mod options;
@@ -55,7 +57,7 @@ use crate::precompiled::Precompiled;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](crate::guide::brokers::postgres#migrate) an older
 /// one. It can run again.
-pub const SCHEMA: &str = schema::script::WHOLE;
+pub const SCHEMA: &str = migrations::SCRIPT;
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///
@@ -160,7 +162,8 @@ impl Postgres {
     /// # Errors
     ///
     /// `Invalid` for a wrong option, `Unauthorized` for a wrong login, and `NotFound` for a missing database, at once.
-    /// `Disconnected` after 30 s, or at once if the connection cannot be encrypted.
+    /// `Disconnected` after 30 s, or at once if the connection cannot be encrypted. `Unsupported` if the schema is too old,
+    /// and this call could not [migrate](crate::guide::brokers::postgres#migrate) it.
     pub async fn connect(self) -> Result<Broker> {
         self.connect_boxed().await
     }

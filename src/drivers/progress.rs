@@ -18,7 +18,7 @@ use crate::error::{Chain, Error, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a write has failed or found an old schema.
+/// The pause after a write has failed or was not possible.
 const LONG_PAUSE: Duration = Duration::from_secs(15);
 
 /// The number of failed writes in a row that gets a warning.
@@ -34,7 +34,7 @@ pub(super) struct Settlements {
     pub(super) dead_lettered: i64,
 }
 
-/// Adds settlements to the database. Returns false if the schema has no place for them.
+/// Adds settlements to the database. Returns false if it has no place for them, or the user may not write there.
 type Write = dyn Fn(Settlements) -> BoxFuture<'static, Result<bool>> + Send + Sync;
 
 pub(super) struct ProgressWriter {

@@ -26,6 +26,7 @@ mod jobs;
 mod leases;
 mod lock_waits;
 mod message;
+mod migrations;
 mod options;
 mod polls;
 mod publisher;
@@ -49,8 +50,8 @@ use crate::handler::Context;
 const LOG: &str = "windlass::sqlite";
 
 /// The SQL script that creates the tables of windlass, for your own migrations. It can run again, and alters no table:
-/// [`Broker::migrate`](crate::Broker::migrate) adds the columns that an older file lacks.
-pub const SCHEMA: &str = include_str!("sqlite/schema.sql");
+/// [`open`](crate::open) adds the columns that an older file lacks.
+pub const SCHEMA: &str = include_str!("sqlite/migrations/1_tables.sql");
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `INSERT INTO windlass_ack VALUES (?)`.
 ///

@@ -66,7 +66,10 @@ fn each_advised_command_and_flag_exists() {
 fn advice_is_given_once_and_says_when_it_is_for_code() {
     for (library, cli) in [
         ("create it with `create_queue`", "create it with `windlass create`"),
-        ("run `windlass migrate` or `Broker::migrate` as its owner", "run `windlass migrate` as its owner"),
+        (
+            "run `windlass migrate` or `Connector::migrate` as its owner",
+            "run `windlass migrate` as its owner",
+        ),
         ("pass `--admin-url`, or set `Connector::management_api`", "pass `--admin-url`"),
         ("you can set `Connector::management_api` instead", "you can set `--admin-url` instead"),
         (

@@ -2,13 +2,12 @@
 
 use std::cell::Cell;
 
-use windlass::ErrorKind;
 use windlass::source::Nack;
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
 use crate::support::receive;
 use crate::support::sqlite::File;
-use crate::{assert_fails, ids, set_up};
+use crate::{ids, set_up};
 
 keyed_tests!(File::of_thread().open(""));
 
@@ -22,20 +21,14 @@ fn publish(file: &File, id: &str) {
 }
 
 #[tokio::test]
-async fn only_a_migration_alters_the_tables_of_a_release_and_it_keeps_their_version() {
+async fn a_backlog_from_before_keyed_queues_is_converted() {
     let file = File::new();
     file.execute(RELEASED_SCHEMA);
-    let broker = file.open("").await;
-    broker.create_queue("keyed").await.unwrap();
+    file.execute("INSERT INTO windlass_queues (name) VALUES ('keyed'), ('keyed.dlq')");
     publish(&file, "a1");
     publish(&file, "a2");
-    assert_fails(broker.convert_queue("keyed", Some(1)).await, ErrorKind::Unsupported, "windlass migrate");
-    assert_fails(broker.create_keyed_queue("new", 1).await, ErrorKind::Unsupported, "windlass migrate");
+    let broker = file.open("").await;
     let trial = Trial::open(&broker, "keyed").await;
-    for has_changed in [true, false] {
-        let migration = broker.migrate().await.unwrap().unwrap();
-        assert_eq!((migration.from, migration.to, migration.has_changed), (1, 1, has_changed));
-    }
     broker.convert_queue("keyed", Some(1)).await.unwrap();
     publish(&file, "a3");
     trial.drain(&["a1", "a2", "a3"]).await;

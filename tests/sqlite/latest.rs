@@ -132,27 +132,17 @@ async fn the_file_removes_the_mark_from_a_message_that_another_program_moves() {
 }
 
 #[tokio::test]
-async fn a_file_of_format_5_gets_the_feature_with_a_migration_or_the_start_of_a_service() {
-    for migrates in [false, true] {
-        let file = File::new();
-        file.execute(include_str!("format-5.sql"));
-        file.execute(
-            "INSERT INTO windlass_queues (name, max_per_key) VALUES ('keyed', 1), ('keyed.dlq', NULL)",
-        );
-        let broker = file.open("").await;
-        if migrates {
-            let migration = broker.migrate().await.unwrap().unwrap();
-            assert_eq!((migration.from, migration.to, migration.has_changed), (1, 1, true));
-        } else {
-            broker.create_keyed_queue("keyed", 1).await.unwrap();
-        }
-        let trial = Trial::open(&broker, "keyed").await;
-        let running = occupy_key(&trial).await;
-        publish(&file, "keyed", "a1", "true");
-        publish_marked(&trial, &["a2"]).await;
-        publish(&file, "keyed", "a3", "true");
-        assert_rest(&trial, running, &["a3"]).await;
-    }
+async fn a_file_of_format_5_gets_the_feature_when_it_is_opened() {
+    let file = File::new();
+    file.execute(include_str!("format-5.sql"));
+    file.execute("INSERT INTO windlass_queues (name, max_per_key) VALUES ('keyed', 1), ('keyed.dlq', NULL)");
+    let broker = file.open("").await;
+    let trial = Trial::open(&broker, "keyed").await;
+    let running = occupy_key(&trial).await;
+    publish(&file, "keyed", "a1", "true");
+    publish_marked(&trial, &["a2"]).await;
+    publish(&file, "keyed", "a3", "true");
+    assert_rest(&trial, running, &["a3"]).await;
 }
 
 #[tokio::test]

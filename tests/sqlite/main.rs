@@ -17,6 +17,7 @@ mod latest;
 mod locks;
 mod mixed;
 mod once;
+mod opening;
 mod owners;
 mod processes;
 mod space;

@@ -99,12 +99,10 @@ async fn a_deleted_queue_leaves_none_of_many_keys() {
 #[tokio::test]
 async fn a_file_without_the_table_of_keys_names_the_migration() {
     let (file, broker) = set_up().await;
-    broker.create_queue("other").await.unwrap();
     file.execute(
         "DROP VIEW windlass_publish_once; DROP TRIGGER windlass_queue_keys_deleted; DROP TABLE windlass_keys",
     );
-    assert_fails(publish(&broker, "a").await, ErrorKind::Unsupported, "`windlass migrate`");
-    broker.delete_queue("other").await.unwrap();
+    assert_fails(publish(&broker, "a").await, ErrorKind::Other, "`windlass migrate`");
     broker.migrate().await.unwrap();
     assert_eq!(publish(&broker, "a").await.unwrap(), Published::New);
 }

@@ -1,4 +1,4 @@
-//! The tables and rows of [formats 4 and 5](crate::support::stored), whose schema has version 1.
+//! The tables and rows of [formats 4 to 6](crate::support::stored), whose schema has version 1.
 
 use std::time::Duration;
 
@@ -107,8 +107,12 @@ async fn outbox_rows_and_dead_letters_of_format_4_are_read() {
 
 /// Returns a file that 0.1.3 has created, with the keyed queue `orders`.
 fn keyed_file() -> File {
+    keyed_file_from(include_str!("format-5.sql"))
+}
+
+fn keyed_file_from(script: &str) -> File {
     let file = File::new();
-    file.execute(include_str!("format-5.sql"));
+    file.execute(script);
     file.execute(
         "INSERT INTO windlass_queues (name, max_per_key) VALUES ('orders', 1), ('orders.dlq', NULL)",
     );
@@ -143,9 +147,8 @@ async fn new_and_migrated_files_have_the_columns_indexes_and_triggers_of_format_
 }
 
 #[tokio::test]
-async fn a_keyed_queue_of_format_5_keeps_its_order_with_and_without_a_migration() {
-    for migrates in [false, true] {
-        let file = keyed_file();
+async fn a_keyed_queue_of_format_5_or_6_keeps_its_order() {
+    for file in [keyed_file(), keyed_file_from(include_str!("format-6.sql"))] {
         // The triggers add the notes.
         file.execute(&format!(
             "INSERT INTO windlass_messages VALUES
@@ -156,9 +159,6 @@ async fn a_keyed_queue_of_format_5_keeps_its_order_with_and_without_a_migration(
             INSERT INTO windlass_leases VALUES (1, 99, 1700000030000, 1)"
         ));
         let broker = file.open("").await;
-        if migrates {
-            broker.migrate().await.unwrap();
-        }
         assert_keyed_backlog(&broker, "orders").await;
     }
 }

@@ -6,7 +6,7 @@ pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     (", or use `convert_queue` with `None`", ""),
     (", or use `convert_queue`", ""),
     (" or `convert_queue`", ""),
-    (" or `Broker::migrate`", ""),
+    (" or `Connector::migrate`", ""),
     (" or `postgres::SCHEMA`", ""),
     (", or set `Connector::management_api`", ""),
     ("`Connector::credentials` or ", ""),

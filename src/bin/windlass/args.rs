@@ -171,9 +171,9 @@ pub(crate) enum Command {
     /// Create or upgrade the PostgreSQL or SQLite schema. Services can keep running
     Migrate {
         /// How long to wait for open transactions. On PostgreSQL, publishers and consumers may have to wait this
-        /// long too [default: 2s]
-        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-        lock_wait: Option<Duration>,
+        /// long too
+        #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
+        lock_wait: Duration,
     },
     /// Generate a shell completion script, for example `source <(windlass completions bash)`
     Completions {

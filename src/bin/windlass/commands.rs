@@ -19,7 +19,6 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
         Command::Convert(command) => {
             (queues::convert(broker, command).await, slice::from_ref(&command.queue))
         }
-        Command::Migrate { lock_wait } => (queues::migrate(broker, *lock_wait).await, &[][..]),
         Command::Status(command) => (
             Box::pin(status::run(overview(broker, options, &command.watched), command, cli.json, lacks_api))
                 .await,
@@ -77,7 +76,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             (servers::metrics(overview(broker, options, &command.watched), command).await, &[][..])
         }
         // It needs no broker, so `main` has run it.
-        Command::Completions { .. } => (Ok(Output::default()), &[][..]),
+        Command::Completions { .. } | Command::Migrate { .. } => (Ok(Output::default()), &[][..]),
     };
     match result {
         Err(error) if !names.is_empty() => Err(queues::suggest(broker, names, error).await),

@@ -87,9 +87,15 @@ async fn run(cli: &Cli) -> Result<Output> {
         return Ok(Output::new(script.trim_end(), script.trim_end()));
     }
     let destination = cli.destination()?;
-    let broker = admin::add_to(Connector::new(cli.settings()?), cli)?.connect().await?;
+    // No other command may change the schema under the services, which can be of an earlier release.
+    let connector = |settings| Connector::new(settings).auto_migrate(false);
+    let main = admin::add_to(connector(cli.settings()?), cli)?;
+    if let Command::Migrate { lock_wait } = cli.command {
+        return queues::migrate(main, lock_wait).await;
+    }
+    let broker = main.connect().await?;
     let other = match destination {
-        Some(settings) => Some(Connector::new(settings).connect().await?),
+        Some(settings) => Some(connector(settings).connect().await?),
         None => None,
     };
     let output = Box::pin(commands::run(&broker, other.as_ref(), cli)).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use windlass::broker::Migration;
 use windlass::topology::Topology;
-use windlass::{Broker, Error, ErrorKind, Result};
+use windlass::{Broker, Connector, Error, ErrorKind, Result};
 
 use super::args::{Convert, Create};
 use super::files;
@@ -77,13 +77,8 @@ pub(crate) async fn convert(broker: &Broker, Convert { queue, max_per_key, .. }:
     Ok(Output::new(text, json!({ "queue": queue, "max_per_key": max_per_key })))
 }
 
-pub(crate) async fn migrate(broker: &Broker, lock_wait: Option<Duration>) -> Result<Output> {
-    let migrating = async {
-        match lock_wait {
-            Some(lock_wait) => broker.migrate_with_lock_wait(lock_wait).await,
-            None => broker.migrate().await,
-        }
-    };
+pub(crate) async fn migrate(connector: Connector, lock_wait: Duration) -> Result<Output> {
+    let migrating = connector.migrate(lock_wait);
     let Some(migration) = stop_signal().run_until_cancelled(migrating).await.transpose()? else {
         return Ok(interrupted("the migration was interrupted; run this command again to complete it"));
     };

@@ -23,6 +23,18 @@ pub(crate) type OnEvent = Arc<dyn Fn(ConnectionEvent) + Send + Sync>;
 /// The default time limit for the first connection. It is long, because services often start with their broker.
 pub(crate) const STARTUP_LIMIT: Duration = Duration::from_secs(30);
 
+/// What a SQL driver does when it connects, and finds an old schema.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum OldSchema {
+    /// Migrates it where that is possible and quick, and otherwise does the same as `Report`.
+    #[default]
+    Migrate,
+    /// Refuses it if the driver cannot run on it, and otherwise warns.
+    Report,
+    /// Connects anyway, because a migration follows.
+    Ignore,
+}
+
 /// The input from which a driver connects. `None` stands for a default.
 #[derive(Clone, Default)]
 pub(crate) struct Endpoint {
@@ -36,6 +48,8 @@ pub(crate) struct Endpoint {
     pub(crate) lease: Option<Duration>,
     pub(crate) compression: Compression,
     pub(crate) retention: Retention,
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code))]
+    pub(crate) old_schema: OldSchema,
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) credentials: Option<GetCredentials>,
     pub(crate) on_event: Option<OnEvent>,
@@ -71,6 +85,7 @@ impl Endpoint {
                 settings.dead_letter_max_age_days.or(of_url.dead_letter_max_age_days),
                 settings.dead_letter_max_messages.or(of_url.dead_letter_max_messages),
             )?,
+            old_schema: OldSchema::default(),
             password_file,
             credentials: None,
             on_event: None,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
 use super::driver::{Access, PostgresDriver};
+use super::durability::DurabilityCheck;
 use super::head::Surveyor;
 use super::limits::Limits;
 use super::member::Watchers;
@@ -17,10 +18,9 @@ use super::once::OncePublisher;
 use super::options::Options;
 use super::publisher::{Broadcaster, NewRow, Publisher};
 use super::registry::PostgresRegistry;
-use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, changes, keyed, progress, queues};
+use super::{browse, changes, keyed, progress, queues, schema};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
     PublishOnce, Published, QueueStats, Reservation, Survey, View, Visitor,
@@ -54,7 +54,7 @@ struct PostgresBackend {
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
     notifier: Arc<Notifier>,
-    schema: Arc<SchemaCheck>,
+    durability: Arc<DurabilityCheck>,
     watchers: Arc<Watchers>,
     lease: Duration,
 }
@@ -67,17 +67,18 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     }
     let (limit, connections) =
         (options.endpoint.publish_timeout.unwrap_or(LIMIT), options.source_connections);
-    let retention = options.endpoint.retention;
+    let (retention, old_schema) = (options.endpoint.retention, options.endpoint.old_schema);
     let server = Server::new(options);
     let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
     server.dialer.start(|| connection.session()).await?;
+    schema::open(&connection, old_schema).await?;
     let notifier = Arc::new(Notifier::default());
-    let schema = Arc::new(SchemaCheck::default());
+    let durability = Arc::new(DurabilityCheck::default());
     let publisher = Publisher {
         connection: Arc::clone(&connection),
         profile: Profile::new(limit),
         notifier: Arc::clone(&notifier),
-        schema: Arc::clone(&schema),
+        durability: Arc::clone(&durability),
         waiters: Arc::clone(&server.waiters),
     };
     Ok(Broker::new(PostgresBackend {
@@ -90,7 +91,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
-        schema,
+        durability,
         watchers: Watchers::new(&server, connections),
         server,
         lease,
@@ -112,7 +113,7 @@ impl PostgresBackend {
             lease: self.lease,
             bookmark: (access.dead_letters == queue).then(Bookmark::default),
             access,
-            schema: Arc::clone(&self.schema),
+            durability: Arc::clone(&self.durability),
             surveyor: Surveyor::default(),
             empty_fetches: 0.into(),
             row_key: Mutex::default(),
@@ -181,16 +182,9 @@ impl Backend for PostgresBackend {
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let send =
-                async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
-            match send(message.clone()).await {
-                Err(error) if queues::is_missing(&error) => {
-                    // The first subscriber creates the schema.
-                    if !schema::has_exclusive_queues(&self.connection, "broadcast").await? {
-                        return Ok(());
-                    }
-                    send(message).await?;
-                }
+            match self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await {
+                // The first subscriber creates the schema.
+                Err(error) if queues::is_missing(&error) => return Ok(()),
                 sent => sent?,
             }
             self.owners.sweep();

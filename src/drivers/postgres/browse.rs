@@ -18,7 +18,7 @@ use crate::queue::missing;
 
 const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 
-/// Recognizes a message that waits for its key by its time alone, which works with each version of the schema.
+/// Recognizes a message that waits for its key by its time alone.
 const STATS: &str = concat!(
     "
 SELECT
@@ -33,11 +33,7 @@ SELECT
     without_policy!("{windlass.messages}", "{r}"),
     " FROM ",
     live_queues!(),
-    " LEFT JOIN (
-    SELECT stored.* FROM (SELECT NULL::timestamptz AS stored_at) AS old_schema, LATERAL (
-        SELECT queue, due_at, leased_until, attempt, delivery, stored_at FROM windlass.messages
-    ) AS stored
-) AS messages ON queue = name,
+    " LEFT JOIN windlass.messages ON queue = name,
     LATERAL (SELECT due_at BETWEEN to_timestamp($2) AND now() + make_interval(secs => $2) AS is_in_line) AS parking
 WHERE name = $1 GROUP BY name, max_per_key, is_converting"
 );

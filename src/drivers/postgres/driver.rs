@@ -16,6 +16,7 @@ use tokio_postgres::types::Type;
 use super::bookmark::{self, Bookmark};
 use super::checks::Checks;
 use super::connection::Connection;
+use super::durability::DurabilityCheck;
 use super::head::{Head, Surveyor};
 use super::keyed::{self, Promotion};
 use super::member::Member;
@@ -23,7 +24,6 @@ use super::message::{Token, properties, read};
 use super::once::remove_expired_keys;
 use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
-use super::schema::SchemaCheck;
 use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
@@ -49,7 +49,7 @@ pub(super) struct PostgresDriver {
     pub(super) queue: String,
     pub(super) access: Access,
     pub(super) lease: Duration,
-    pub(super) schema: Arc<SchemaCheck>,
+    pub(super) durability: Arc<DurabilityCheck>,
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
@@ -429,11 +429,11 @@ impl Driver for PostgresDriver {
         let row_key = checks.check_access(&self.access, &mut findings).await?;
         *self.row_key() = row_key;
         self.trimmer.wake();
-        if look.is_first || self.schema.take_turn() {
-            self.schema.run(&connection).await;
+        if look.is_first || self.durability.take_turn() {
+            self.durability.run(&connection).await;
         }
         if !look.is_first {
-            remove_expired_keys(&connection, &self.schema).await;
+            remove_expired_keys(&connection).await;
         }
         if self.promotes.load(Relaxed)
             && let Some(cause) = keyed::recheck(&connection, look.operation, &self.queue).await?

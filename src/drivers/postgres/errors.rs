@@ -143,6 +143,10 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     if *refusal.code() == SqlState::LOCK_NOT_AVAILABLE && operation == "publish once" {
         return classified.with_message(LOCKED_KEY);
     }
+    if *refusal.code() == SqlState::UNDEFINED_COLUMN {
+        return classified
+            .with_message(format!("{text}; if an older schema was restored, run `windlass migrate`"));
+    }
     if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
         return classified.with_message(text);
     }

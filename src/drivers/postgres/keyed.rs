@@ -22,8 +22,6 @@ pub(super) const PARKING: Duration = Duration::from_secs(43_800_000 * 3_600);
 const PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSES: u32 = 1_200;
 
-const FEATURE: &str = "keyed queues";
-
 const SETTINGS: &str = concat!("SELECT max_per_key, is_converting FROM ", live_queues!(), " WHERE name = $1");
 const CREATE: &str = "INSERT INTO windlass.queues (name, max_per_key) VALUES ($1, $2) ON CONFLICT DO NOTHING";
 const CONVERT: &str = "UPDATE windlass.queues SET max_per_key = $2 WHERE name = $1";
@@ -93,7 +91,7 @@ pub(super) async fn promote(
 /// If both queues exist, the permission to read them is enough.
 pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
-    schema::require_version_4(connection, OPERATION, FEATURE).await?;
+    schema::prepare_for_keys(connection, OPERATION).await?;
     queues::insert(connection, &[&dead_letter_queue(queue)]).await?;
     let found = match Settings::read(connection, OPERATION, queue).await {
         Err(error) if queues::is_missing(&error) => {
@@ -110,7 +108,7 @@ pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u3
 pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: Option<u32>) -> Result<()> {
     const OPERATION: &str = "convert queue";
     if Settings::read(connection, OPERATION, queue).await?.max_per_key != max_per_key {
-        schema::require_version_4(connection, OPERATION, FEATURE).await?;
+        schema::prepare_for_keys(connection, OPERATION).await?;
         let limit = max_per_key.map(u32::cast_signed);
         let values = [(&queue as _, Type::TEXT), (&limit as _, Type::INT4)];
         // The short time limit ends the wait before it would hold up other publishers.

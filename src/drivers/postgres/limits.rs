@@ -1,6 +1,6 @@
 //! Stores shared rate limits, each in up to four rows.
 //!
-//! The statements use no function of the schema, so pauses and bursts need no migration and no further grant.
+//! The statements use no function of the schema, so pauses and bursts need no further grant.
 
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl Limits {
     pub(super) async fn reserve(&self, name: &str, request: Reservation) -> Result<Grant> {
         match self.reserve_in_table(name, request).await {
             Err(error) if request.calls == 0 && error.kind() == ErrorKind::NotFound => {
-                schema::require_version_4(&self.connection, OPERATION, "shared limits").await?;
+                schema::create(&self.connection, OPERATION).await?;
                 self.reserve_in_table(name, request).await
             }
             granted => granted,

@@ -14,7 +14,6 @@ use super::connection::{Connection, LIMIT};
 use super::errors::{LOCKED_KEY, classify};
 use super::publisher::{NewRow, Publisher, confirm};
 use super::queues::is_missing;
-use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::{Profile, Session};
 use crate::backoff::Backoff;
@@ -47,10 +46,10 @@ pub(super) struct OncePublisher {
     calls: AtomicU32,
 }
 
-/// Deletes expired keys, unless the schema is so old that `publish_once` does that. A failure leaves them to the next sweep.
-pub(super) async fn remove_expired_keys(connection: &Connection, schema: &SchemaCheck) {
+/// Deletes expired keys. A failure leaves them to the next sweep.
+pub(super) async fn remove_expired_keys(connection: &Connection) {
     let end = after(SystemClock.now(), SWEEP_LIMIT);
-    while schema.has_functions_of_version_4() && SystemClock.now() < end {
+    while SystemClock.now() < end {
         match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
             Ok(rows) if rows.is_empty() => return,
             Ok(_) => {}
@@ -88,8 +87,8 @@ impl OncePublisher {
         let (_, turn) = self.gate.pass(arrival, end, route, || self.connection.session()).await?;
         let published = turn.send(pin!(self.publish_until(end, request))).await?;
         if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
-            self.publisher.schema.run(&self.connection).await;
-            remove_expired_keys(&self.connection, &self.publisher.schema).await;
+            self.publisher.durability.run(&self.connection).await;
+            remove_expired_keys(&self.connection).await;
         }
         Ok(published)
     }
@@ -133,10 +132,7 @@ impl OncePublisher {
                 Ok(Published::New)
             }
             Ok(false) => Ok(Published::Duplicate),
-            Err(error) if is_missing(&error) => {
-                schema::check_keys(&self.connection, OPERATION).await?;
-                Err(Error::new(ErrorKind::Unroutable, "publish"))
-            }
+            Err(error) if is_missing(&error) => Err(Error::new(ErrorKind::Unroutable, "publish")),
             Err(error) if error.operation() == "connect" => Err(error),
             Err(error) => Err(after_sending(error)),
         }

@@ -15,7 +15,7 @@ use crate::error::Result;
 
 const OPERATION: &str = "count settlements";
 
-/// Returns a row if the user may call a function. In an old schema, the call itself would fill the log of the server.
+/// Returns a row if the user may call a function. Without the grant, the call itself would fill the log of the server.
 const MAY_CALL: &str = "SELECT WHERE has_function_privilege(to_regproc($1), 'EXECUTE')";
 
 /// No counter is worth a wait for the disk.

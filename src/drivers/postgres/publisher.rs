@@ -8,10 +8,10 @@ use futures::future::join3;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
+use super::durability::DurabilityCheck;
 use super::message::properties;
 use super::notifier::Notifier;
 use super::queues::is_missing;
-use super::schema::SchemaCheck;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::LONGEST_WAIT;
@@ -76,7 +76,7 @@ pub(super) struct Publisher {
     pub(super) connection: Arc<Connection>,
     pub(super) profile: Profile,
     pub(super) notifier: Arc<Notifier>,
-    pub(super) schema: Arc<SchemaCheck>,
+    pub(super) durability: Arc<DurabilityCheck>,
     /// The sources of this broker. Behind a pooler, they get no notifications.
     pub(super) waiters: Arc<Waiters>,
 }
@@ -108,8 +108,8 @@ impl Outlet for Publisher {
         let ready = BTreeSet::from_iter(rows.iter().filter(|row| row.delay.is_zero()).map(|row| &*row.queue));
         // Goes first, so the result of the insert never waits for a later reply.
         let check = async {
-            if self.schema.take_turn() {
-                Box::pin(self.schema.run_in(session)).await;
+            if self.durability.take_turn() {
+                Box::pin(self.durability.run_in(session)).await;
             }
         };
         // The first poll of `insert` sends its commit, so the notification follows that without a round trip.

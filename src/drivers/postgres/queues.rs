@@ -10,16 +10,12 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 
 /// Selects the name and the kind of the queues that have not expired.
-///
-/// In an old schema, the table lacks some columns. Their names then mean the outer ones, so the statement still works.
 macro_rules! live_queues {
     () => {
-        "(SELECT live.* FROM (
-            SELECT NULL::timestamptz AS expires_at, NULL::int AS max_per_key, false AS is_converting
-        ) AS old_schema, LATERAL (
+        "(
             SELECT name, expires_at IS NOT NULL AS is_exclusive, max_per_key, is_converting FROM windlass.queues
             WHERE coalesce(expires_at > now(), true)
-        ) AS live) AS queues"
+        ) AS queues"
     };
 }
 pub(super) use live_queues;
@@ -72,8 +68,8 @@ pub(super) async fn delete(connection: &Connection, queue: &str) -> Result<()> {
     loop {
         match connection.query("delete queue", PURGE_KEYS, &values).await {
             Ok(deleted) if deleted.len() == 10_000 => {}
-            // An old schema has no keys. Without a grant, the trigger of the queue deletes them all at once.
-            Err(error) if !is_missing(&error) && !error.is_for_missing_permission() => return Err(error),
+            // Without a grant, the trigger of the queue deletes them all at once.
+            Err(error) if !error.is_for_missing_permission() => return Err(error),
             _ => break,
         }
     }

@@ -12,7 +12,7 @@ use super::queues::is_missing;
 use super::schema;
 use crate::drivers::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::drivers::exclusive::{Ownership, Registry};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// The condition that `$2` owns the live queue `$1`.
 macro_rules! is_owned {
@@ -124,7 +124,7 @@ impl PostgresRegistry {
     }
 }
 
-/// Turns the error for a missing or old schema, which has no exclusive queues, into the default result.
+/// Turns the error for a missing schema, which has no exclusive queues, into the default result.
 fn or_default<T: Default>(error: Error) -> Result<T> {
     if is_missing(&error) { Ok(T::default()) } else { Err(error) }
 }
@@ -132,11 +132,8 @@ fn or_default<T: Default>(error: Error) -> Result<T> {
 impl Registry for PostgresRegistry {
     async fn acquire(&self, ownership: &Ownership) -> Result<bool> {
         match self.try_acquire(ownership).await {
-            // A missing column is `Invalid`.
-            Err(error) if is_missing(&error) || error.kind() == ErrorKind::Invalid => {
-                if !schema::has_exclusive_queues(&self.connection, ownership.operation()).await? {
-                    schema::create(&self.connection, ownership.operation()).await?;
-                }
+            Err(error) if is_missing(&error) => {
+                schema::create(&self.connection, ownership.operation()).await?;
                 self.try_acquire(ownership).await
             }
             acquired => acquired,

@@ -29,7 +29,7 @@ pub(super) struct Server {
     pub(super) dialer: Arc<Dialer>,
     /// Gets the notifications of all connections.
     pub(super) waiters: Arc<Waiters>,
-    /// True once a source has found a keyed queue, so that the schema is known to have their functions.
+    /// True once a source has found a keyed queue.
     pub(super) has_keyed_queues: AtomicBool,
 }
 

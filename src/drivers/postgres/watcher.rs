@@ -49,7 +49,8 @@ WHERE current_setting('transaction_read_only')::bool OR (
     };
 }
 
-/// Works with each version of the schema. It wakes the sources of a keyed queue, which then switch to the other statement.
+/// Calls no function, so plain queues need no grant for one. It wakes the sources of a keyed queue, which then switch to
+/// the other statement.
 const POLL: &str = poll!("true");
 const POLL_WITH_NOTES: &str = poll!("windlass.noted_since(name) IS NOT NULL");
 

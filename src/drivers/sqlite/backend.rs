@@ -36,6 +36,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     let options = Options::read(endpoint)?;
     let database = Arc::new(Database::start(&options)?);
     check_file(&database, &options, "open").await?;
+    schema::open(&database, &options).await?;
     let owners = Owners::new(SqliteRegistry(Arc::clone(&database)), Arc::new(SystemClock), options.lease);
     Ok(Broker::new(SqliteBackend { database, options, owners }))
 }

@@ -12,8 +12,8 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::keyed::{self, PARKING, turns};
 use super::message::{Stored, select_ready};
+use super::progress;
 use super::transaction::Transaction;
-use super::{progress, schema};
 use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
 
@@ -133,10 +133,7 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
         let unattended = age(turns::next_due(transaction.connection, &queue)?, now)
             .min(keys.as_ref().and_then(|keys| keys.oldest));
         let oldest_other = age(in_flight, now).max(unattended);
-        let retry = match schema::is_migrated(transaction.connection)? {
-            true => transaction.prepare(OLDEST_RETRY)?.query_row((&queue, now), |row| row.get(0))?,
-            false => None,
-        };
+        let retry = transaction.prepare(OLDEST_RETRY)?.query_row((&queue, now), |row| row.get(0))?;
         Ok(Survey {
             presence: Presence::by_leases(&stats),
             oldest_other,

@@ -167,7 +167,7 @@ fn classify(error: &rusqlite::Error) -> (ErrorKind, bool, &'static str) {
         _ => (
             ErrorKind::Other,
             true,
-            "SQLite reported an error; if a windlass table is missing, run `windlass migrate`",
+            "SQLite reported an error; if a windlass table or column is missing, run `windlass migrate`",
         ),
     }
 }

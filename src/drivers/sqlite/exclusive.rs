@@ -8,7 +8,7 @@ use super::database::{Call, Database};
 use super::errors::Outcome;
 use super::jobs::Access;
 use super::transaction::{Transaction, millis};
-use super::{clock, queues, schema};
+use super::{clock, migrations, queues};
 use crate::drivers::exclusive::{Ownership, Registry};
 use crate::error::Result;
 
@@ -33,7 +33,7 @@ impl Registry for SqliteRegistry {
         let wanted = ownership.clone();
         let acquired = self.0.run(call, move |transaction| {
             let Ownership { queue, topic, owner, lease } = &wanted;
-            schema::create(transaction.connection)?;
+            migrations::apply(transaction.connection)?;
             clock::follow_for_owners(transaction)?;
             queues::delete_if_expired(transaction, queue)?;
             transaction.execute(ACQUIRE, (queue, owner, millis(*lease), transaction.now, topic))?;

@@ -12,18 +12,15 @@ use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::transaction::Transaction;
-use super::{queues, schema};
+use super::{migrations, queues};
 use crate::broker::{KeyCounts, RetryingKey};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::queue::{dead_letter_queue, taken};
 
 /// The milliseconds by which the times of a parked message are too large: 5,000 years.
 pub(super) const PARKING: i64 = 157_680_000_000_000;
 
-/// Before a migration, the table lacks these columns. Their names then mean the outer ones.
-const SETTINGS: &str = "
-SELECT (SELECT max_per_key FROM windlass_queues WHERE name = ?1), (SELECT converting FROM windlass_queues WHERE name = ?1)
-FROM (SELECT NULL AS max_per_key, NULL AS converting)";
+const SETTINGS: &str = "SELECT max_per_key, converting FROM windlass_queues WHERE name = ?1";
 
 const SET_LIMIT: &str = "UPDATE windlass_queues SET max_per_key = ?2, converting = ?3 WHERE name = ?1";
 
@@ -64,14 +61,17 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn read(connection: &Connection, queue: &str) -> Outcome<Self> {
-        let (max_per_key, converting) =
-            connection.prepare_cached(SETTINGS)?.query_row([queue], |row| row.try_into())?;
+        let (max_per_key, converting) = connection
+            .prepare_cached(SETTINGS)?
+            .query_row([queue], |row| row.try_into())
+            .optional()?
+            .unwrap_or_default();
         Ok(Self { max_per_key, converting })
     }
 }
 
 /// Fills in the parts that several statements share.
-fn expand(script: &str) -> String {
+pub(super) fn expand(script: &str) -> String {
     let replaced_by = |turn| include_str!("keyed/replaced.sql").replace("{TURN}", turn);
     script
         .replace("{NOW}", "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)")
@@ -83,34 +83,20 @@ fn expand(script: &str) -> String {
         .replace("{PARKING}", &PARKING.to_string())
 }
 
-/// Adds the tables and triggers for keyed queues, or refuses with the fix.
+/// Adds the tables and triggers for keyed queues.
 fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) -> Outcome<()> {
     if transaction.has_owner(queue)? {
         return Err(Failure::Rejected(taken(operation, queue)));
     }
-    if !schema::is_migrated(transaction.connection)? {
-        let text = "the database schema is too old for keyed queues; run `windlass migrate` or \
-                    `Broker::migrate` (your services can keep running)";
-        return Err(Failure::Rejected(Error::new(ErrorKind::Unsupported, operation).with_message(text)));
-    }
     transaction.connection.execute_batch(&expand(include_str!("keyed/schema.sql")))?;
-    upgrade(transaction.connection)
-}
-
-/// Adds the triggers for `latest_only` to a file that has had a keyed queue.
-pub(super) fn upgrade(connection: &Connection) -> Outcome<()> {
-    if connection.prepare("SELECT 1 FROM sqlite_master WHERE name = 'windlass_notes'")?.exists([])? {
-        connection.execute_batch(&expand(include_str!("keyed/latest.sql")))?;
-        connection.execute_batch(&expand(include_str!("keyed/latest_delayed.sql")))?;
-    }
-    Ok(())
+    migrations::apply(transaction.connection)
 }
 
 pub(super) async fn create(database: &Database, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
     let queue = queue.to_owned();
     let created = database.run(Call::new(OPERATION, Access::Create), move |transaction| {
-        schema::create(transaction.connection)?;
+        migrations::apply(transaction.connection)?;
         prepare(transaction, OPERATION, &queue)?;
         if !transaction.has_queue(&queue)? {
             queues::insert(transaction, &queue)?;

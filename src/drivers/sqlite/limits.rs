@@ -7,19 +7,18 @@ use rusqlite::OptionalExtension;
 use super::database::{Call, Database};
 use super::errors::Outcome;
 use super::jobs::Access;
-use super::schema;
+use super::migrations;
 use super::transaction::Transaction;
 use crate::broker::{Grant, Pause, Reservation, Schedule};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 
-const FIND_TABLE: &str = "SELECT 1 FROM sqlite_master WHERE name = 'windlass_limits'";
 const READ: &str = "SELECT last_slot FROM windlass_limits WHERE name = ?1";
 const WRITE: &str = "INSERT OR REPLACE INTO windlass_limits VALUES (?1, ?2)";
 
 pub(super) async fn reserve(database: &Database, name: &str, request: Reservation) -> Result<Grant> {
     if request.calls == 0 {
-        create_table(database).await?;
+        create_tables(database).await?;
     }
     let rows = Schedule::rows(name);
     let granted = database.run(Call::of_source(Reservation::OPERATION, Access::Write), move |transaction| {
@@ -28,15 +27,12 @@ pub(super) async fn reserve(database: &Database, name: &str, request: Reservatio
     granted.await
 }
 
-/// Looks for the table first, because creating it waits for the disk, and a program may open a limit for each message.
-async fn create_table(database: &Database) -> Result<()> {
-    let exists = database
-        .run_if_created(Call::of_source(Reservation::OPERATION, Access::Read), |transaction| {
-            Ok(transaction.prepare(FIND_TABLE)?.exists([])?)
-        });
-    if exists.await? != Some(true) {
+/// Looks for the tables first, because creating them waits for the disk, and a program may open a limit for each message.
+async fn create_tables(database: &Database) -> Result<()> {
+    let exists = database.run_if_created(Call::of_source(Reservation::OPERATION, Access::Read), |_| Ok(()));
+    if exists.await?.is_none() {
         let call = Call::of_source(Reservation::OPERATION, Access::Create);
-        database.run(call, |transaction| schema::create(transaction.connection)).await?;
+        database.run(call, |transaction| migrations::apply(transaction.connection)).await?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clock::LONGEST_WAIT;
 use crate::connection::Settings;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::connecting::endpoint::{Endpoint, OldSchema};
 use crate::drivers::retention::Retention;
 use crate::error::Result;
 use crate::network::url::{invalid, split_scheme, wrong_value};
@@ -34,6 +34,7 @@ pub(crate) struct Options {
     pub(super) lease: Duration,
     pub(super) publish_limit: Duration,
     pub(super) retention: Retention,
+    pub(super) old_schema: OldSchema,
 }
 
 /// Rewrites the URL, so that the parser for all brokers sees a path, and neither a host nor a login.
@@ -57,7 +58,8 @@ pub(crate) fn encode_path(mut settings: Settings) -> Result<Settings> {
 
 impl Options {
     pub(super) fn read(endpoint: Endpoint) -> Result<Self> {
-        let Endpoint { mut url, tls, password_file, lease, publish_timeout, retention, .. } = endpoint;
+        let Endpoint { mut url, tls, password_file, lease, publish_timeout, retention, old_schema, .. } =
+            endpoint;
         let has_login = url.user.is_some() || url.password.is_some() || password_file.is_some();
         if has_login || tls.is_some() || !url.hosts.is_empty() {
             return Err(invalid("SQLite does not support host, login or TLS settings; remove them"));
@@ -102,7 +104,14 @@ impl Options {
         if lease < Duration::from_secs(1) {
             return Err(invalid("the lease is shorter than 1 s; use at least 1 s"));
         }
-        Ok(Self { path, mode, lease, publish_limit: publish_timeout.unwrap_or(LOCK_LIMIT), retention })
+        Ok(Self {
+            path,
+            mode,
+            lease,
+            publish_limit: publish_timeout.unwrap_or(LOCK_LIMIT),
+            retention,
+            old_schema,
+        })
     }
 }
 

@@ -36,17 +36,13 @@ async fn add(
 ) -> Result<bool> {
     let Some(database) = database.upgrade() else { return Ok(false) };
     let added = database.run(Call::of_source("count settlements", Access::Write), move |transaction| {
-        Ok(has_table(transaction)?
-            && transaction.execute(ADD, (&*queue, settled, retried, dead_lettered, transaction.now))? > 0)
+        Ok(transaction.execute(ADD, (&*queue, settled, retried, dead_lettered, transaction.now))? > 0)
     });
     added.await
 }
 
 /// Returns `None` until a source of this version has received a message, because earlier ones count nothing.
 pub(super) fn read(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<Totals>> {
-    if !has_table(transaction)? {
-        return Ok(None);
-    }
     let row = transaction
         .prepare(READ)?
         .query_row((queue, transaction.now), |row| <(i64, i64, i64, Option<i64>, i64)>::try_from(row));
@@ -57,8 +53,4 @@ pub(super) fn read(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option
         quiet_for: Some(Duration::from_millis(quiet.unsigned_abs())),
         ..Totals::new(settled.unsigned_abs(), Retries::Counted(retried.unsigned_abs()))
     }))
-}
-
-fn has_table(transaction: &Transaction<'_>) -> Outcome<bool> {
-    Ok(transaction.prepare("SELECT 1 FROM sqlite_master WHERE name = 'windlass_progress'")?.exists([])?)
 }

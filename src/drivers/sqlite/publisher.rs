@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::database::{Call, Database};
-use super::errors::{Failure, Outcome};
+use super::errors::Outcome;
 use super::jobs::Access;
 use super::keyed::{INSERT_PARKED, Settings};
 use super::transaction::{Transaction, millis};
@@ -65,7 +65,7 @@ impl NewRow {
     /// Adds the message and its key, unless the key is in use.
     fn insert_once(&self, transaction: &mut Transaction<'_>, queue: &str, once: &Once) -> Outcome<Published> {
         let (key, now) = (once.key(), transaction.now);
-        if transaction.prepare(FIND_KEY).map_err(explain_old_schema)?.exists((queue, key, now))? {
+        if transaction.prepare(FIND_KEY)?.exists((queue, key, now))? {
             return Ok(Published::Duplicate);
         }
         // The message comes before the key, because a rejection undoes nothing. An index has the key a second time.
@@ -75,17 +75,6 @@ impl NewRow {
         transaction.execute(TAKE_KEY, (queue, key, now.saturating_add(window)))?;
         transaction.execute(SWEEP_KEYS, [now])?;
         Ok(Published::New)
-    }
-}
-
-/// Names the fix for a file that was created from an earlier copy of the schema.
-fn explain_old_schema(failure: Failure) -> Failure {
-    match failure {
-        Failure::Sqlite(error) if error.to_string().starts_with("no such table: windlass_keys") => {
-            let text = "the table `windlass_keys` is missing; run `windlass migrate` or `Broker::migrate`";
-            Failure::Rejected(Error::new(ErrorKind::Unsupported, "publish once").with_message(text))
-        }
-        failure => failure,
     }
 }
 

@@ -3,7 +3,7 @@
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
 use super::jobs::Access;
-use super::schema;
+use super::migrations;
 use super::transaction::Transaction;
 use crate::drivers::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::error::Result;
@@ -29,7 +29,7 @@ const REVIVE: &str = "UPDATE windlass_queues SET expires_at = ?2 + lease WHERE n
 pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
     let queues = [queue.to_owned(), dead_letter_queue(queue)];
     let created = database.run(Call::new("create queue", Access::Create), move |transaction| {
-        schema::create(transaction.connection)?;
+        migrations::apply(transaction.connection)?;
         if transaction.has_owner(&queues[0])? {
             return Err(Failure::Rejected(taken("create queue", &queues[0])));
         }
@@ -73,8 +73,7 @@ pub(super) async fn delete(database: &Database, queue: &str) -> Result<()> {
 /// Deletes some messages or keys, and the queue if no other is left. Returns true if the queue is gone.
 pub(super) fn delete_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
     let is_empty = transaction.execute(PURGE, (queue, BATCH as i64))? < BATCH
-        && (!schema::has_keys(transaction.connection)?
-            || transaction.execute(PURGE_KEYS, (queue, BATCH as i64))? < BATCH);
+        && transaction.execute(PURGE_KEYS, (queue, BATCH as i64))? < BATCH;
     if is_empty {
         transaction.delete_queue(queue)?;
     }

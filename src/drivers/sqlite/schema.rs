@@ -1,28 +1,28 @@
-//! Creates the tables, and checks their version.
+//! Checks the version of the tables, and makes sure at the start that the driver can run on them.
+
+use std::time::Duration;
 
 use rusqlite::Connection;
 
+use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::{SCHEMA, keyed};
+use super::jobs::Access;
+use super::options::{Mode, Options};
+use super::{LOG, migrations};
 use crate::broker::Migration;
+use crate::drivers::connecting::endpoint::OldSchema;
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
-/// Released processes refuse a higher number, so additions are recognized by their presence.
+/// Released processes refuse a higher number, so only a change that must keep them out raises it.
 pub(super) const VERSION: u32 = 1;
 
-/// The columns that the tables of windlass 0.1.2 lack. [`SCHEMA`] describes them.
-const ADD_COLUMNS: &str = "
-ALTER TABLE windlass_queues ADD max_per_key INTEGER;
-ALTER TABLE windlass_queues ADD converting INTEGER;
-ALTER TABLE windlass_messages ADD stored_at INTEGER;
-ALTER TABLE windlass_messages ADD message_key TEXT;
-ALTER TABLE windlass_messages ADD turn INTEGER;";
+const OPEN: &str = "open";
 
-/// Not a part of [`SCHEMA`], because it would break each retry in a file without the column.
-const KEEP_STORED_AT: &str = "
-CREATE TRIGGER IF NOT EXISTS windlass_message_delayed AFTER UPDATE OF due_at ON windlass_messages
-WHEN new.stored_at IS NULL BEGIN
-    UPDATE windlass_messages SET stored_at = old.due_at - old.delay WHERE number = new.number;
-END";
+/// The wait for the write lock if the driver also runs without the migration.
+const BRIEF_WAIT: Duration = Duration::from_secs(1);
+
+const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` with write access to the file \
+                   (your services can keep running)";
 
 /// Returns the version of the tables, or 0 if the file has none.
 pub(super) fn version(connection: &Connection) -> Outcome<u32> {
@@ -41,45 +41,57 @@ pub(super) fn check(connection: &Connection) -> Outcome<()> {
     if version(connection)? == 0 { Err(Failure::NoSchema) } else { Ok(()) }
 }
 
-/// Creates the parts that are missing. Returns the earlier version.
-pub(super) fn create(connection: &Connection) -> Outcome<u32> {
-    let earlier = version(connection)?;
-    connection.execute_batch(SCHEMA)?;
-    if is_migrated(connection)? {
-        connection.execute_batch(KEEP_STORED_AT)?;
-        keyed::upgrade(connection)?;
+/// Migrates an old file if that is allowed. Returns an error if it remains too old for the driver.
+pub(super) async fn open(database: &Database, options: &Options) -> Result<()> {
+    if options.old_schema == OldSchema::Ignore {
+        return Ok(());
     }
-    Ok(earlier)
+    let pending = database.run_if_created(Call::new(OPEN, Access::Read), |transaction| {
+        migrations::pending(transaction.connection)
+    });
+    let pending = pending.await?.unwrap_or_default();
+    let is_too_old = pending.iter().any(|step| step.is_required);
+    // The other migrations only concern writes.
+    if pending.is_empty() || options.mode == Mode::ReadOnly && !is_too_old {
+        return Ok(());
+    }
+    let call = Call::new(OPEN, Access::Durable);
+    let call = if is_too_old { call } else { Call { limit: BRIEF_WAIT, ..call } };
+    let migrated = match options.old_schema {
+        OldSchema::Migrate => {
+            database.run(call, |transaction| migrations::apply(transaction.connection)).await
+        }
+        _ => Err(Error::new(ErrorKind::Refused, OPEN)
+            .with_transient(false)
+            .with_message("this program does not migrate when it connects")),
+    };
+    let Err(cause) = migrated else {
+        tracing::info!(target: LOG, "migrated the schema");
+        return Ok(());
+    };
+    let reason = cause.message().map_or_else(|| cause.to_string(), str::to_owned);
+    if is_too_old {
+        return Err(Error::new(ErrorKind::Unsupported, OPEN)
+            .with_transient(cause.is_transient())
+            .with_message(format!("the database schema is too old, and was not migrated ({reason}); {FIX}"))
+            .with_context("file", options.path.display().to_string()));
+    }
+    tracing::warn!(
+        target: LOG, file = %Escaped(options.path.display()),
+        "the database schema still works, but is out of date, and was not migrated ({}); {FIX}", Escaped(&reason)
+    );
+    Ok(())
 }
 
-pub(super) fn is_migrated(connection: &Connection) -> Outcome<bool> {
-    Ok(connection
-        .prepare("SELECT 1 FROM pragma_table_info('windlass_messages') WHERE name = 'turn'")?
-        .exists([])?)
-}
-
-/// Adds the missing columns, which rewrites no row, and all other missing parts.
 pub(super) fn migrate(connection: &Connection) -> Outcome<Migration> {
-    let before = count_changes(connection)?;
-    if version(connection)? > 0 && !is_migrated(connection)? {
-        connection.execute_batch(ADD_COLUMNS)?;
-    }
-    let from = create(connection)?;
-    Ok(Migration {
-        from,
-        to: VERSION,
-        has_changed: count_changes(connection)? != before,
-        remaining_steps: Vec::new(),
-    })
+    let (from, before) = (version(connection)?, count_changes(connection)?);
+    migrations::apply(connection)?;
+    let has_changed = count_changes(connection)? != before;
+    Ok(Migration { from, to: VERSION, has_changed, remaining_steps: Vec::new() })
 }
 
 fn count_changes(connection: &Connection) -> Outcome<i64> {
     Ok(connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?)
-}
-
-/// Returns false for a file that was created from an earlier copy of the schema, without the table for `publish_once`.
-pub(super) fn has_keys(connection: &Connection) -> Outcome<bool> {
-    Ok(connection.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = 'windlass_keys'")?.exists([])?)
 }
 
 /// Returns true if the file also has tables of an application.

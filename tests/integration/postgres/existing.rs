@@ -8,7 +8,7 @@ use windlass::source::{Health, Nack, SourceOptions};
 use windlass::{Broker, ErrorKind, Result};
 
 use crate::support::{Logs, bounded, log_to, receive};
-use crate::{assert_fails, migrate, new_database};
+use crate::{assert_fails, migrate, new_database, upgrade};
 
 /// Returns the grants that the manual lists for a role, one by one, such as `SELECT ON windlass.queues`.
 fn documented(role: &str) -> Vec<String> {
@@ -247,8 +247,9 @@ async fn a_table_with_partitions_works_and_other_partitions_keep_their_messages(
         INSERT INTO windlass.queues VALUES ('mails');
         SELECT windlass.publish('mails', 'kept') FROM generate_series(1, 20)";
     owner.batch_execute(partition).await.unwrap();
+    assert_fails(windlass::open(&url).await, ErrorKind::Unsupported, "a partitioned table");
+    upgrade(&url).await.unwrap();
     let broker = windlass::open(&url).await.unwrap();
-    broker.migrate().await.unwrap();
     settle_in_each_way(&broker, "orders").await;
     let kept = vec!["mails kept"; 20];
     assert_eq!(stored(&owner).await, [&kept[..], &["orders retried", "orders.dlq dead"]].concat());

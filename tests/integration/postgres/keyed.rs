@@ -9,7 +9,9 @@ use windlass::source::{Nack, Prefetch};
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
 use crate::support::receive;
-use crate::{assert_fails, connect, migrate, new_database, set_up, shared_server, start_server, url};
+use crate::{
+    assert_fails, connect, migrate, new_database, set_up, shared_server, start_server, upgrade, url,
+};
 
 keyed_tests!(async { windlass::open(&url(shared_server().await)).await.unwrap() });
 
@@ -110,8 +112,8 @@ async fn a_delete_from_a_partition_and_a_move_to_another_one_free_the_key() {
     let copied_trigger = "CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
         REFERENCING OLD TABLE AS removed FOR EACH STATEMENT EXECUTE FUNCTION windlass.free_keys()";
     owner.batch_execute(copied_trigger).await.unwrap();
+    upgrade(&url).await.unwrap();
     let broker = windlass::open(&url).await.unwrap();
-    broker.migrate().await.unwrap();
     broker.convert_queue("orders", Some(1)).await.unwrap();
     let trial = Trial::open(&broker, "orders").await;
     trial.publish(&["a1", "a2", "a3", "a4"]).await;

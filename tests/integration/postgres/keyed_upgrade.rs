@@ -1,4 +1,4 @@
-//! Keyed queues on version 4 of the schema, and during its migration.
+//! Keyed queues on the schema of 0.1.4, and during the migration of version 4.
 
 use std::cell::{Cell, RefCell};
 
@@ -8,10 +8,10 @@ use tokio_postgres::Client;
 use windlass::{Broker, Message};
 
 use crate::keyed::fill;
-use crate::released::SCHEMA_4;
+use crate::released::{SCHEMA_4, SCHEMA_5};
 use crate::support::keyed_cases::keyed_tests;
 use crate::support::{receive, until};
-use crate::{connect, new_database};
+use crate::{connect, connector, new_database, upgrade};
 
 const KEYS: usize = 20;
 const BACKLOG: usize = 1_000;
@@ -22,10 +22,10 @@ async fn without_a_migration() -> Broker {
     static URL: OnceCell<String> = OnceCell::const_new();
     let create = async || {
         let (_, url) = new_database("unmigrated").await;
-        connect(&url).await.batch_execute(SCHEMA_4).await.unwrap();
+        connect(&url).await.batch_execute(SCHEMA_5).await.unwrap();
         url
     };
-    windlass::open(URL.get_or_init(create).await).await.unwrap()
+    connector(URL.get_or_init(create).await).auto_migrate(false).connect().await.unwrap()
 }
 
 /// Creates a keyed backlog on version 4, and gives the role `name` only the grants that 0.1.3 documents.
@@ -49,19 +49,20 @@ async fn create_backlog(name: &str, url: &str) -> Client {
 #[tokio::test]
 async fn a_busy_keyed_queue_keeps_its_order_and_its_grants_throughout_a_migration() {
     let (user, url) = new_database("keyed_traffic").await;
+    // These stand for running services of the last release, so they open before there is a schema to refuse.
+    let services = join_all((0..4).map(async |_| windlass::open(&user).await.unwrap())).await;
     let owner = create_backlog("keyed_traffic", &url).await;
     let (published, is_over) = (Cell::new(BACKLOG), Cell::new(false));
     let handled = RefCell::new(Vec::new());
     let publish = async {
-        let broker = windlass::open(&user).await.unwrap();
         while !is_over.get() {
             let id = published.replace(published.get() + 1);
             let message = Message::new("").with_id(id.to_string()).with_key(id % KEYS);
-            broker.publish("orders", message).await.unwrap();
+            services[3].publish("orders", message).await.unwrap();
         }
     };
-    let consume = async |_| {
-        let source = windlass::open(&user).await.unwrap().source("orders").await.unwrap();
+    let consume = async |number: usize| {
+        let source = services[number].source("orders").await.unwrap();
         let work = async |_| {
             loop {
                 let delivery = receive(&source).await;
@@ -73,7 +74,7 @@ async fn a_busy_keyed_queue_keeps_its_order_and_its_grants_throughout_a_migratio
     };
     let migrate = async {
         until("messages pass", async || handled.borrow().len() > 100).await;
-        let migration = windlass::open(&url).await.unwrap().migrate().await.unwrap().unwrap();
+        let migration = upgrade(&url).await.unwrap();
         assert_eq!((migration.from, migration.to), (4, 6));
         let before = handled.borrow().len();
         until("more messages pass", async || handled.borrow().len() > before + 100).await;

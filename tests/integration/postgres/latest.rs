@@ -15,7 +15,7 @@ use crate::support::latest_cases::{
 };
 use crate::support::latest_commits::{self, PUBLISHERS, QUEUE, assert_each_key_runs_last, change_each_key};
 use crate::work::{hold_snapshot, pages};
-use crate::{connect, migrate, new_database, set_up, shared_server, url};
+use crate::{connect, connector, migrate, new_database, set_up, shared_server, upgrade, url};
 
 const PROMOTE: &str = "SELECT has_more FROM windlass.promote('orders', false)";
 
@@ -195,8 +195,8 @@ async fn a_move_to_another_partition_removes_the_mark_and_no_other_partition_los
         CREATE TABLE windlass.letters PARTITION OF windlass.messages FOR VALUES IN ('orders.dlq');
         CREATE TABLE windlass.others PARTITION OF windlass.messages DEFAULT";
     owner.batch_execute(partition).await.unwrap();
+    upgrade(&url).await.unwrap();
     let broker = windlass::open(&url).await.unwrap();
-    broker.migrate().await.unwrap();
     broker.convert_queue("orders", Some(1)).await.unwrap();
     // These rows have the same `ctid` as the replaced one.
     broker.create_queue("bystanders").await.unwrap();
@@ -218,8 +218,9 @@ async fn version_4_runs_every_message_and_its_migration_needs_no_new_grant() {
         GRANT SELECT ON windlass.queues TO latest_upgrade;
         GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.messages TO latest_upgrade"
     );
-    connect(&url).await.batch_execute(&setup).await.unwrap();
+    // It stands for a running service of the last release, so it opens before there is a schema to refuse.
     let broker = windlass::open(&user).await.unwrap();
+    connect(&url).await.batch_execute(&setup).await.unwrap();
     let trial = Trial::open(&broker, "orders").await;
     let running = occupy_key(&trial).await;
     publish_marked(&trial, &["a1", "a2"]).await;
@@ -227,7 +228,7 @@ async fn version_4_runs_every_message_and_its_migration_needs_no_new_grant() {
 
     let running = occupy_key(&trial).await;
     publish_marked(&trial, &["a1", "a2"]).await;
-    windlass::open(&url).await.unwrap().migrate().await.unwrap();
+    upgrade(&url).await.unwrap();
     publish_marked(&trial, &["a3"]).await;
     assert_rest(&trial, running, &["a3"]).await;
 }
@@ -237,7 +238,7 @@ async fn version_5_keeps_delayed_messages_until_its_migration_which_its_script_c
     let (_, url) = new_database("latest_delays_upgrade").await;
     let owner = connect(&url).await;
     owner.batch_execute(SCHEMA_5).await.unwrap();
-    let broker = windlass::open(&url).await.unwrap();
+    let broker = connector(&url).auto_migrate(false).connect().await.unwrap();
     let (trial, hour) = (Trial::new(&broker, Some(1)).await, Duration::from_secs(3_600));
     for id in ["a1", "a2"] {
         publish_marked_after(&trial, id, hour).await;
@@ -251,25 +252,6 @@ async fn version_5_keeps_delayed_messages_until_its_migration_which_its_script_c
     publish_marked_after(&trial, "a3", hour).await;
     trial.expect([]).await;
     assert_eq!(ids(&owner, "turn = 2").await, ["a3"]);
-}
-
-#[tokio::test]
-async fn a_schema_without_the_functions_for_the_mark_is_migrated() {
-    const REMOVE: &str = "DO $$ BEGIN
-        EXECUTE replace(pg_get_functiondef('windlass.promote'::regproc), 'remove_replaced', 'missing');
-        DROP FUNCTION windlass.remove_replaced;
-    END $$";
-    let (owner, url) = keyed_database("latest_incomplete").await;
-    owner.batch_execute(REMOVE).await.unwrap();
-    let broker = windlass::open(&url).await.unwrap();
-    for has_changed in [true, false] {
-        let migration = broker.migrate().await.unwrap().unwrap();
-        assert_eq!((migration.to, migration.has_changed), (6, has_changed));
-    }
-    let trial = Trial::open(&broker, "orders").await;
-    let running = occupy_key(&trial).await;
-    publish_marked(&trial, &["a1", "a2"]).await;
-    assert_rest(&trial, running, &["a2"]).await;
 }
 
 /// Publishes two marked messages, of which `promote` deletes one. With `acks`, the other one runs.

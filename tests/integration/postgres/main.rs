@@ -20,6 +20,7 @@ mod messages;
 mod migration;
 mod mixed;
 mod once;
+mod opening;
 mod pgbouncer;
 mod processes;
 mod publishing;
@@ -36,11 +37,14 @@ mod upgrade;
 mod work;
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use tokio::sync::OnceCell;
 use tokio_postgres::{Client, NoTls};
+use windlass::broker::Migration;
+use windlass::connection::Settings;
 use windlass::postgres::SCHEMA;
-use windlass::{Broker, Error, ErrorKind, Result};
+use windlass::{Broker, Connector, Error, ErrorKind, Result};
 use windlass_integration as support;
 
 use support::{Server, until, until_some};
@@ -109,6 +113,15 @@ async fn migrate(url: &str) -> Client {
     client.batch_execute(SCHEMA).await.unwrap();
     client.batch_execute("INSERT INTO windlass.queues VALUES ('orders'), ('orders.dlq')").await.unwrap();
     client
+}
+
+fn connector(url: &str) -> Connector {
+    Connector::new(Settings::new(url))
+}
+
+/// Migrates as `windlass migrate` does.
+async fn upgrade(url: &str) -> Result<Migration> {
+    connector(url).migrate(Duration::from_secs(2)).await.map(Option::unwrap)
 }
 
 #[track_caller]

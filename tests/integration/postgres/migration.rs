@@ -1,4 +1,4 @@
-//! The migration from the released schema, and the warning that asks for it.
+//! Migrations that a user starts.
 
 use std::cell::{Cell, RefCell};
 
@@ -7,13 +7,11 @@ use serde_json::json;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
+use windlass::ErrorKind;
 use windlass::postgres::SCHEMA;
-use windlass::{Broker, ErrorKind};
 
 use crate::support::{Logs, log_to, receive, until, until_some};
-use crate::{assert_fails, connect, end_sessions, migrate, new_database, pgbouncer, released};
-
-const WARNING: &str = "`windlass migrate`";
+use crate::{assert_fails, connect, connector, migrate, new_database, pgbouncer, released, upgrade};
 
 /// Creates the released schema and the queue `orders`.
 async fn create_released(url: &str) -> Client {
@@ -23,8 +21,8 @@ async fn create_released(url: &str) -> Client {
     client
 }
 
-async fn versions(broker: &Broker) -> (u32, u32) {
-    let migration = broker.migrate().await.unwrap().unwrap();
+async fn versions(url: &str) -> (u32, u32) {
+    let migration = upgrade(url).await.unwrap();
     (migration.from, migration.to)
 }
 
@@ -42,7 +40,7 @@ async fn publish_as_released(client: &Client, queue: &str, id: &str) -> Result<(
 }
 
 /// Acks a message, or moves it to `dead_letters`. Returns its id.
-async fn consume_as_released(
+pub(crate) async fn consume_as_released(
     client: &Client,
     dead_letters: Option<&str>,
 ) -> Result<Option<String>, tokio_postgres::Error> {
@@ -99,11 +97,10 @@ async fn released_processes_with_the_least_grants_work_throughout_a_migration() 
         }
     };
     let migrate = async {
-        let broker = windlass::open(&url).await.unwrap();
         until("messages pass", async || handled.borrow().len() > 50).await;
-        let migration = until_some("the tables are free", async || match broker.migrate().await {
+        let migration = until_some("the tables are free", async || match upgrade(&url).await {
             Err(error) if error.is_transient() => None,
-            result => Some(result.unwrap().unwrap()),
+            result => Some(result.unwrap()),
         });
         let (migration, before) = (migration.await, published.get());
         assert_eq!((migration.from, migration.to), (1, 6));
@@ -123,13 +120,12 @@ async fn released_processes_with_the_least_grants_work_throughout_a_migration() 
 async fn a_migration_gives_way_to_an_open_transaction_and_changes_nothing() {
     let (_, url) = new_database("gives_way").await;
     let (open, other) = (create_released(&url).await, connect(&url).await);
-    let broker = windlass::open(&url).await.unwrap();
     open.batch_execute("BEGIN; SELECT windlass.publish('orders', 'a')").await.unwrap();
     let waits = "SELECT FROM pg_stat_activity WHERE datname = 'gives_way' AND wait_event = 'PgSleep'";
-    let mut migration = std::pin::pin!(broker.migrate());
+    let mut migration = std::pin::pin!(upgrade(&url));
     let publish = async {
         until("the migration waits", async || !other.query(waits, &[]).await.unwrap().is_empty()).await;
-        broker.publish("orders", "b").await.unwrap();
+        publish_as_released(&other, "orders", "b").await.unwrap();
     };
     tokio::select! {
         result = &mut migration => panic!("no publish has passed before {result:?}"),
@@ -138,98 +134,31 @@ async fn a_migration_gives_way_to_an_open_transaction_and_changes_nothing() {
     assert!(assert_fails(migration.await, ErrorKind::Refused, "migrate again").is_transient());
     other.query_one("SELECT WHERE to_regproc('windlass.schema_version') IS NULL", &[]).await.unwrap();
     open.batch_execute("COMMIT").await.unwrap();
-    assert_eq!(versions(&broker).await, (1, 6));
-    assert_eq!(broker.stats("orders").await.unwrap().ready, 2);
+    assert_eq!(versions(&url).await, (1, 6));
+    assert_eq!(windlass::open(&url).await.unwrap().stats("orders").await.unwrap().ready, 2);
 }
 
 #[tokio::test]
-async fn a_migrated_schema_equals_a_new_one_also_behind_a_pooler() {
-    const CATALOG: &str = "
-    SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default)
-    FROM information_schema.columns WHERE table_schema = 'windlass'
-    UNION SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = 'windlass'::regnamespace
-    UNION SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace
-    UNION SELECT indexdef FROM pg_indexes WHERE schemaname = 'windlass'
-    UNION SELECT pg_get_triggerdef(oid) FROM pg_trigger ORDER BY 1";
-    let new = connect(&new_database("equal_new").await.1).await;
-    let old = create_released(&new_database("equal_old").await.1).await;
-    let second = connect(&new_database("equal_second").await.1).await;
-    second.batch_execute(released::SCHEMA_2).await.unwrap();
-    let fourth = connect(&new_database("equal_fourth").await.1).await;
-    fourth.batch_execute(released::SCHEMA_4).await.unwrap();
-    let mut catalogs = Vec::new();
-    for (name, client, from) in [
-        ("equal_new", new, 0),
-        ("equal_old", old, 1),
-        ("equal_second", second, 2),
-        ("equal_fourth", fourth, 4),
-    ] {
-        let (_pooler, url) = pgbouncer::start(name, "default_pool_size = 1").await;
-        let broker = windlass::open(&url).await.unwrap();
-        assert_eq!([versions(&broker).await, versions(&broker).await], [(from, 6), (6, 6)]);
-        let rows = client.query(CATALOG, &[]).await.unwrap();
-        catalogs.push(Vec::from_iter(rows.iter().map(|row| row.get::<_, String>(0))));
-    }
-    assert_eq!(catalogs[0], catalogs[1]);
-    assert_eq!(catalogs[0], catalogs[2]);
-    assert_eq!(catalogs[0], catalogs[3]);
-}
-
-#[tokio::test]
-async fn the_old_schema_works_with_one_warning_and_creating_a_queue_leaves_it() {
-    let (user, url) = new_database("warned").await;
-    let grants = "GRANT USAGE ON SCHEMA windlass TO warned; GRANT INSERT ON windlass.messages TO warned";
-    create_released(&url).await.batch_execute(grants).await.unwrap();
-    let logs = Logs::default();
-    let _logging = log_to(logs.clone());
-    let publisher = windlass::open(&user).await.unwrap();
-    for _ in 0..3 {
-        publisher.publish("orders", "a").await.unwrap();
-    }
-    assert_eq!(logs.count(WARNING), 1, "{}", logs.text());
-
-    let broker = windlass::open(&url).await.unwrap();
-    broker.create_queue("other").await.unwrap();
-    let (source, _other) = (broker.source("orders").await.unwrap(), broker.source("other").await.unwrap());
-    assert_eq!(logs.count(WARNING), 2, "{}", logs.text());
-    source.ack(receive(&source).await.receipt).await.unwrap();
-    broker.publish("other", "a").await.unwrap();
-    assert_eq!(versions(&broker).await, (1, 6));
-    windlass::open(&url).await.unwrap().source("orders").await.unwrap();
-    assert_eq!(logs.count(WARNING), 2, "{}", logs.text());
+async fn a_migration_works_behind_a_pooler_with_one_session() {
+    let (_, direct) = new_database("pooled_migration").await;
+    connect(&direct).await.batch_execute(released::SCHEMA_2).await.unwrap();
+    let (_pooler, url) = pgbouncer::start("pooled_migration", "default_pool_size = 1").await;
+    assert_eq!([versions(&url).await, versions(&url).await], [(2, 6), (6, 6)]);
 }
 
 #[tokio::test]
 async fn functions_that_the_released_script_has_replaced_are_noticed_and_restored_without_a_lock() {
     let (_, url) = new_database("replaced").await;
-    let (client, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
+    let client = migrate(&url).await;
+    client.batch_execute(released::SCHEMA).await.unwrap();
     let logs = Logs::default();
     let _logging = log_to(logs.clone());
-    broker.source("orders").await.unwrap();
-    client.batch_execute(released::SCHEMA).await.unwrap();
-    broker.source("orders").await.unwrap();
-    assert_eq!((logs.count(WARNING), logs.count("has overwritten")), (1, 1), "{}", logs.text());
+    let broker = connector(&url).auto_migrate(false).connect().await.unwrap();
+    assert_eq!(logs.count("has overwritten"), 1, "{}", logs.text());
     assert_fails(broker.publish("missing", "a").await, ErrorKind::Unroutable, "missing");
     client.batch_execute("BEGIN; SELECT windlass.publish_value('orders', 'a')").await.unwrap();
-    assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 6), (6, 6)]);
-}
-
-#[tokio::test]
-async fn an_open_source_notices_replaced_functions_at_its_next_look() {
-    let (_, url) = new_database("looked").await;
-    let client = migrate(&url).await;
-    let logs = Logs::default();
-    let _logging = log_to(logs.clone());
-    let broker = windlass::open(&format!("{url}?application_name=looked")).await.unwrap();
-    let source = broker.source("orders").await.unwrap();
-    client.batch_execute("SELECT windlass.publish('orders', 'a')").await.unwrap();
-    source.ack(receive(&source).await.receipt).await.unwrap();
-    client.batch_execute(released::SCHEMA).await.unwrap();
-    // A lost connection brings the look forward.
-    assert!(end_sessions(&client, "application_name", "looked").await);
-    tokio::select! {
-        () = until("the source warns", async || logs.count("has overwritten") == 1) => {}
-        () = async { loop { source.receive().await.unwrap_err(); } } => {}
+    for has_changed in [true, false] {
+        assert_eq!(broker.migrate().await.unwrap().unwrap().has_changed, has_changed);
     }
 }
 
@@ -239,8 +168,7 @@ async fn released_tables_beside_new_functions_are_migrated() {
     let (_, url) = new_database("restored").await;
     migrate(&url).await.batch_execute("DROP TABLE windlass.messages, windlass.queues").await.unwrap();
     create_released(&url).await;
-    let broker = windlass::open(&url).await.unwrap();
-    assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 6), (6, 6)]);
+    assert_eq!([versions(&url).await, versions(&url).await], [(1, 6), (6, 6)]);
 }
 
 #[tokio::test]
@@ -251,7 +179,8 @@ async fn a_later_schema_is_left_alone() {
         DROP TRIGGER windlass_move ON windlass.messages";
     client.batch_execute(later).await.unwrap();
     client.batch_execute(SCHEMA).await.unwrap();
-    assert_eq!(versions(&windlass::open(&url).await.unwrap()).await, (7, 7));
+    windlass::open(&url).await.unwrap().publish("orders", "a").await.unwrap();
+    assert_eq!(versions(&url).await, (7, 7));
     assert!(
         client.query("SELECT FROM pg_trigger WHERE tgname = 'windlass_move'", &[]).await.unwrap().is_empty()
     );
@@ -262,10 +191,10 @@ async fn only_the_owner_or_an_administrator_migrates_and_the_owner_keeps_everyth
     let (owner, administrator) = new_database("keeper").await;
     let client = connect(&administrator).await;
     client.batch_execute("ALTER DATABASE keeper OWNER TO keeper; CREATE ROLE stranger LOGIN").await.unwrap();
-    let stranger = windlass::open(&owner.replace("keeper@", "stranger@")).await.unwrap();
+    let stranger = owner.replace("keeper@", "stranger@");
     let owner = create_released(&owner).await;
     assert!(
-        !assert_fails(stranger.migrate().await, ErrorKind::Refused, "connect as the owner").is_transient()
+        !assert_fails(upgrade(&stranger).await, ErrorKind::Refused, "connect as the owner").is_transient()
     );
 
     client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '7s'; {SCHEMA}")).await.unwrap();
@@ -290,6 +219,9 @@ async fn the_command_migrates_and_prints_the_versions() {
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         (output.status.code().unwrap(), text.trim().to_owned())
     };
+    let mut status = tokio::process::Command::new(crate::support::built::cli());
+    let refused = status.args(["status", "--url", &url]).output().await.unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("run `windlass migrate --url"), "{refused:?}");
     assert_eq!(run(&["--url", &url, "--group", "a"]).await.0, 2);
     assert_eq!(run(&["--url", &url]).await, (0, "migrated the schema from version 1 to 6".into()));
     assert_eq!(run(&["--url", &url]).await, (0, "the schema is up to date, at version 6".into()));

@@ -154,16 +154,14 @@ async fn a_missing_grant_is_named_and_deleting_a_queue_needs_none_on_the_keys() 
 }
 
 #[tokio::test]
-async fn an_old_schema_names_the_migration_which_gives_the_keys_to_the_owner_of_the_tables() {
+async fn a_migration_gives_the_keys_to_the_owner_of_the_tables() {
     for (name, script) in [("once_first", released::SCHEMA), ("once_second", released::SCHEMA_2)] {
         let (service, url) = new_database(name).await;
         let (administrator, broker) = (connect(&url).await, windlass::open(&service).await.unwrap());
         assert_fails(publish(&broker, "a").await, ErrorKind::Unroutable, "`create_queue`");
         administrator.batch_execute(&format!("ALTER DATABASE {name} OWNER TO {name}")).await.unwrap();
         connect(&service).await.batch_execute(script).await.unwrap();
-        broker.create_queues(["orders", "other"]).await.unwrap();
-        assert_fails(publish(&broker, "a").await, ErrorKind::Unsupported, "`windlass migrate`");
-        broker.delete_queue("other").await.unwrap();
+        broker.create_queue("orders").await.unwrap();
         administrator.batch_execute(SCHEMA).await.unwrap();
         let once = Once::new("a", HOUR).with_delay(Duration::from_secs(60));
         assert_eq!(broker.publish_once("orders", "lamp", once).await.unwrap(), Published::New);

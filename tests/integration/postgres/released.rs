@@ -5,6 +5,9 @@ pub(crate) const SCHEMA: &str = include_str!("format-2.sql");
 /// Version 2 of the schema, which has triggers and no exclusive queues.
 pub(crate) const SCHEMA_2: &str = include_str!("schema-2.sql");
 
+/// Version 3 of the schema, which 0.1.2 creates, and the inbox.
+pub(crate) const SCHEMA_3: &str = include_str!("format-4.sql");
+
 /// Version 4 of the schema, which 0.1.3 creates.
 pub(crate) const SCHEMA_4: &str = include_str!("format-5.sql");
 

@@ -6,7 +6,7 @@ use windlass::source::Nack;
 
 use crate::support::stored::{AT, dead_letter_properties};
 use crate::support::{Logs, log_to, receive, until};
-use crate::{connect, migrate, new_database, released};
+use crate::{connect, migrate, new_database, released, upgrade};
 
 async fn until_left(client: &Client, queue: &str, ids: &[&str]) {
     let select = "SELECT id FROM windlass.messages WHERE queue = $1 ORDER BY due_at, number";
@@ -23,7 +23,7 @@ async fn until_left(client: &Client, queue: &str, ids: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_oldest_dead_letters_go_first_with_any_schema_and_the_least_grants() {
+async fn the_oldest_dead_letters_go_first_with_a_new_or_a_migrated_schema_and_the_least_grants() {
     for (name, script, readable) in [
         ("limited", windlass::postgres::SCHEMA, ""),
         (
@@ -42,6 +42,7 @@ async fn the_oldest_dead_letters_go_first_with_any_schema_and_the_least_grants()
             INSERT INTO windlass.messages (queue, body, id) VALUES ('orders', 'a', 'new')"
         );
         client.batch_execute(&fill).await.unwrap();
+        upgrade(&url).await.unwrap();
         let broker = windlass::open(&format!("{user}?dead_letter_max_messages=2")).await.unwrap();
         let source = broker.source("orders").await.unwrap();
         until_left(&client, "orders.dlq", &["2499", "2500"]).await;

@@ -1,4 +1,4 @@
-//! The schema and rows of [formats 2, 4 and 5](crate::support::stored).
+//! The schema and rows of [formats 2 to 6](crate::support::stored).
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use windlass::inbox::Inbox;
 use windlass::postgres::SCHEMA;
 use windlass::source::Nack;
 
-use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5};
+use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5, SCHEMA_5 as FORMAT_6};
 use crate::support::stored::{
     AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PROPERTIES,
     assert_dead_letter, assert_keyed_backlog, assert_limit_continues, assert_order, assert_relayed, cause,
@@ -32,7 +32,7 @@ UNION SELECT concat_ws(' ', proname, pg_get_function_arguments(oid), pg_get_func
 FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace";
 
 /// Creates a database with these scripts and the queue `orders`, without windlass.
-async fn database(name: &str, scripts: &[&str]) -> (Broker, Client) {
+async fn create(name: &str, scripts: &[&str]) -> (String, Client) {
     let server = shared_server().await;
     connect(&url(server)).await.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/{name}", server.port());
@@ -41,6 +41,12 @@ async fn database(name: &str, scripts: &[&str]) -> (Broker, Client) {
         client.batch_execute(script).await.unwrap();
     }
     client.batch_execute("INSERT INTO windlass.queues VALUES ('orders'), ('orders.dlq')").await.unwrap();
+    (url, client)
+}
+
+/// Also opens the database, which migrates it.
+async fn database(name: &str, scripts: &[&str]) -> (Broker, Client) {
+    let (url, client) = create(name, scripts).await;
     (windlass::open(&url).await.unwrap(), client)
 }
 
@@ -55,13 +61,15 @@ async fn row(client: &Client) -> (String, String) {
 #[tokio::test]
 async fn the_schema_contains_those_of_formats_2_4_and_5() {
     let catalog = async |name, script| -> Vec<String> {
-        let (_, client) = database(name, &[script]).await;
+        let (_, client) = create(name, &[script]).await;
         client.query(CATALOG, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
     };
     let current = catalog("catalog_current", SCHEMA).await;
     for (name, script) in [("catalog_2", FORMAT_2), ("catalog_4", FORMAT_4), ("catalog_5", FORMAT_5)] {
         for line in catalog(name, script).await {
-            assert!(current.contains(&line), "`{line}` is missing from {current:#?}");
+            // No process since 0.1.4 calls this function.
+            let is_removed = line.starts_with("reserve ");
+            assert!(is_removed || current.contains(&line), "`{line}` is missing from {current:#?}");
         }
     }
 }
@@ -144,18 +152,15 @@ async fn texts(client: &Client, select: &str) -> Vec<String> {
     client.query(select, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
 
-/// Restores the rows of the keyed queue `orders`, and checks its order with and without a migration.
+/// Restores the rows of the keyed queue `orders`, and checks its order after the migration.
 async fn assert_restored_backlog(name: &str, rows: &str) {
-    for migrates in [false, true] {
-        let (broker, client) = database(&format!("{name}_{migrates}"), &[FORMAT_5]).await;
+    for (format, script) in [(5, FORMAT_5), (6, FORMAT_6)] {
+        let (url, client) = create(&format!("{name}_{format}"), &[script]).await;
         // Triggers would rewrite the rows.
         let restore =
             format!("SET session_replication_role = replica; {rows}; RESET session_replication_role");
         client.batch_execute(&restore).await.unwrap();
-        if migrates {
-            broker.migrate().await.unwrap();
-        }
-        assert_keyed_backlog(&broker, "orders").await;
+        assert_keyed_backlog(&windlass::open(&url).await.unwrap(), "orders").await;
     }
 }
 

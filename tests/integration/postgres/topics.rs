@@ -236,7 +236,7 @@ async fn topics_and_claims_work_behind_a_pooler() {
 }
 
 #[tokio::test]
-async fn old_schemas_work_as_before_and_name_the_migration_for_topics() {
+async fn a_role_with_grants_on_columns_works_after_a_migration() {
     for (version, script) in [(1, released::SCHEMA), (2, released::SCHEMA_2)] {
         let name = format!("before_topics_{version}");
         let (user, url) = new_database(&name).await;
@@ -246,22 +246,14 @@ async fn old_schemas_work_as_before_and_name_the_migration_for_topics() {
             GRANT ALL ON windlass.messages TO {name}"
         );
         client.batch_execute(&format!("{script}; {grants}")).await.unwrap();
-        let user = windlass::open(&user).await.unwrap();
-        let work = async || {
-            user.create_queue("orders").await.unwrap();
-            user.publish("orders", "a").await.unwrap();
-            assert_eq!(user.stats("orders").await.unwrap().ready, 1);
-            assert_eq!(user.browse("orders", 5).await.unwrap().len(), 1);
-            assert_eq!(user.list_queues().await.unwrap().len(), 2);
-            receive_id(&*user.source("orders").await.unwrap()).await;
-        };
-        work().await;
-        assert_fails(broker.claim("shard").await, ErrorKind::Unsupported, "`windlass migrate`");
-        assert_fails(broker.subscribe("news").await, ErrorKind::Unsupported, "`windlass migrate`");
-        assert_fails(broker.broadcast("news", "a").await, ErrorKind::Unsupported, "`windlass migrate`");
-
         assert_eq!(broker.migrate().await.unwrap().unwrap().from, version);
-        work().await;
+        let user = windlass::open(&user).await.unwrap();
+        user.create_queue("orders").await.unwrap();
+        user.publish("orders", "a").await.unwrap();
+        assert_eq!(user.stats("orders").await.unwrap().ready, 1);
+        assert_eq!(user.browse("orders", 5).await.unwrap().len(), 1);
+        assert_eq!(user.list_queues().await.unwrap().len(), 2);
+        receive_id(&*user.source("orders").await.unwrap()).await;
         let subscriber = broker.subscribe("news").await.unwrap();
         client.batch_execute(script).await.unwrap();
         broker.broadcast("news", message("b")).await.unwrap();

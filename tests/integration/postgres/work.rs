@@ -66,8 +66,7 @@ async fn measure(owner: &Client, broker: &Broker) -> Vec<(&'static str, i64)> {
     work
 }
 
-/// `for_claims` is the limit for 100 calls of `windlass.ack`.
-async fn assert_little_work(owner: &Client, broker: &Broker, for_claims: i64) {
+async fn assert_little_work(owner: &Client, broker: &Broker) {
     owner.batch_execute("ALTER TABLE windlass.messages SET (autovacuum_enabled = false)").await.unwrap();
     for (before, analyzed) in [(20, 0), (300, 2), (0, 0), (0, 30_000)] {
         broker.create_queue("orders").await.unwrap();
@@ -77,7 +76,7 @@ async fn assert_little_work(owner: &Client, broker: &Broker, for_claims: i64) {
         fill(owner, analyzed).await;
         owner.batch_execute("ANALYZE windlass.messages").await.unwrap();
         fill(owner, 20_000_usize.saturating_sub(analyzed)).await;
-        let limits = [50, 40_000, 50_000, for_claims, 250_000];
+        let limits = [50, 40_000, 50_000, 2_000, 250_000];
         let work = measure(owner, broker).await;
         let is_little = work.iter().zip(limits).all(|((_, pages), limit)| (1..limit).contains(pages));
         assert!(is_little, "{analyzed} rows were analyzed: {work:?}");
@@ -85,14 +84,14 @@ async fn assert_little_work(owner: &Client, broker: &Broker, for_claims: i64) {
 }
 
 #[tokio::test]
-async fn no_call_reads_the_whole_queue_with_any_statistics_on_the_released_schema() {
+async fn no_call_reads_the_whole_queue_with_any_statistics_on_a_migrated_schema() {
     let (_server, owner, broker) = counting_server().await;
     owner
         .batch_execute(concat!("DROP SCHEMA windlass CASCADE;", include_str!("format-2.sql")))
         .await
         .unwrap();
-    // Only the migration can change that function.
-    assert_little_work(&owner, &broker, i64::MAX).await;
+    broker.migrate().await.unwrap();
+    assert_little_work(&owner, &broker).await;
 }
 
 #[tokio::test]
@@ -101,7 +100,7 @@ async fn no_call_reads_the_whole_queue_behind_a_pooler_with_generic_plans() {
     owner.batch_execute("ALTER DATABASE postgres SET plan_cache_mode = force_generic_plan").await.unwrap();
     let pooler = Server::start("PGBOUNCER_SERVER", &[&server.port().to_string(), ""]).await;
     let url = format!("postgres://postgres:secret@127.0.0.1:{}/postgres", pooler.port());
-    assert_little_work(&owner, &windlass::open(&url).await.unwrap(), 2_000).await;
+    assert_little_work(&owner, &windlass::open(&url).await.unwrap()).await;
 }
 
 /// Returns a client that holds a snapshot until it is dropped.

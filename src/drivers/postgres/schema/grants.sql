@@ -13,7 +13,7 @@ BEGIN
             'free_name', 'subscribers', 'remove_expired', 'publish_once', 'remove_expired_keys', 'parked', 'unparked',
             'is_latest_only', 'without_latest', 'first_replaceable', 'remove_replaced',
             'key_of', 'join_key', 'follow_key', 'noted_since', 'promote', 'begin_conversion', 'park_backlog',
-            'unpark_backlog', 'continue_conversion', 'reserve', 'add_progress', 'progress_of', 'free_keys',
+            'unpark_backlog', 'continue_conversion', 'add_progress', 'progress_of', 'free_keys',
             'give_turns', 'entries_read', 'head_of', 'heads_of_keys', 'rewind_keys', 'advance_keys', 'advance_head',
             'forget_heads'
         )

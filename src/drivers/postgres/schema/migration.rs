@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::script::{QUEUE_COLUMNS, WHOLE};
-use super::{Found, VERSION};
+use super::Found;
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::connection::Connection;
+use crate::postgres::migrations::{self, LATEST};
 use crate::postgres::server::Server;
 use crate::postgres::session::Profile;
 
@@ -51,16 +51,9 @@ pub(in crate::drivers::postgres) async fn migrate(
 
 async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> {
     let found = Found::inspect(connection, MIGRATE).await?;
-    let (from, scripts): (_, &[_]) = match found {
-        Found::Current(version) => (version, &[]),
-        Found::Unindexed(VERSION) => (VERSION, &[]),
-        Found::Missing => (0, &[WHOLE]),
-        Found::Old(1) | Found::Replaced => (1, &[WHOLE]),
-        Found::Old(version) | Found::Unindexed(version) => (version, &[QUEUE_COLUMNS, WHOLE]),
-    };
-    for script in scripts {
-        let script = format!("SET LOCAL windlass.lock_wait = '{} ms';\n{script}", lock_wait.as_millis());
-        connection.execute(MIGRATE, &script).await?;
+    let from = found.map_or(0, |found| found.version);
+    if found.is_none_or(Found::needs_script) {
+        run_scripts(connection, from, lock_wait).await?;
     }
     let built = within(&SystemClock, HOUR, Box::pin(build_index(connection))).await;
     built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
@@ -70,14 +63,22 @@ async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> 
              later){cause}"
         ))
     })?;
-    let has_changed = !matches!(found, Found::Current(_));
+    let has_changed = found.is_none_or(|found| found.needs_script() || !found.has_index);
     let remaining_steps = remaining_steps(connection, has_changed).await?;
-    Ok(Migration { from, to: from.max(VERSION), has_changed, remaining_steps })
+    Ok(Migration { from, to: from.max(LATEST), has_changed, remaining_steps })
+}
+
+pub(super) async fn run_scripts(connection: &Connection, from: u32, lock_wait: Duration) -> Result<()> {
+    for script in migrations::scripts(from) {
+        let script = format!("SET LOCAL windlass.lock_wait = '{} ms';\n{script}", lock_wait.as_millis());
+        connection.execute(MIGRATE, &script).await?;
+    }
+    Ok(())
 }
 
 /// Builds the index that the script leaves out on a large table, or waits for another process that does.
 async fn build_index(connection: &Connection) -> Result<()> {
-    while let Found::Unindexed(_) = Found::inspect(connection, MIGRATE).await? {
+    while let Some(Found { has_index: false, .. }) = Found::inspect(connection, MIGRATE).await? {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",

@@ -49,7 +49,7 @@ fn brokers(broker: &Broker) {
     is_send((broker.publish("", ""), broker.publish_after("", "", any()), broker.broadcast("", "")));
     is_send((broker.send::<Bytes, Raw>(any(), any()), broker.send_to_all::<Bytes, Raw>(any(), any())));
     is_send((broker.publish_once("", "", any()), broker.send_after::<Bytes, Raw>(any(), any(), any())));
-    is_send((broker.migrate(), broker.migrate_with_lock_wait(any()), broker.create_queues([""])));
+    is_send((broker.migrate(), any::<windlass::Connector>().migrate(any()), broker.create_queues([""])));
     is_send((broker.create_queue(""), broker.delete_queue(""), broker.stats(""), broker.browse("", 1)));
 }
 

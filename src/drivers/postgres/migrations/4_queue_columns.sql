@@ -1,3 +1,4 @@
+-- The columns of versions 3 and 4. `migrate` adds them ahead, in a transaction of their own.
 DECLARE
     reader text;
 BEGIN

@@ -1,13 +1,19 @@
 -- Locks the tables that this script alters. All other statements wait meanwhile, so it first lets the open transactions end
 -- without a lock. That shows that they are short. `SET windlass.lock_wait = '10s'` changes the limit for both waits.
+alters_queues := 'queues' = ANY(locks) OR NOT EXISTS (
+    SELECT FROM pg_attribute WHERE attrelid = to_regclass('windlass.queues') AND attname = 'is_converting'
+);
 DECLARE
+    alters_messages bool := 'messages' = ANY(locks);
+    -- Only together with the messages, whose lock keeps their triggers away from the notes.
+    alters_notes bool := 'notes' = ANY(locks) AND to_regclass('windlass.notes') IS NOT NULL;
     lock_wait interval := coalesce(nullif(current_setting('windlass.lock_wait', true), ''), '2s');
     wait_millis int := greatest(1, least(extract(epoch FROM lock_wait) * 1000, 2147483647));
     holders text[];
     processes text;
     deadline timestamptz;
 BEGIN
-    IF alters_queues OR alters_messages THEN
+    IF found_version > 0 AND (alters_queues OR alters_messages) THEN
         -- Holds up no publisher or consumer, and waits long enough for autovacuum to give way.
         PERFORM set_config('lock_timeout', greatest(wait_millis, 2000)::text, true);
         LOCK windlass.messages, windlass.queues IN SHARE UPDATE EXCLUSIVE MODE;

@@ -1,4 +1,4 @@
--- Extends `latest.sql` to delays: a marked message replaces the older ones that wait for their time (`turn = 2`), and a
+-- Extends `4_latest_only.sql` to delays: a marked message replaces the older ones that wait for their time (`turn = 2`), and a
 -- delayed one also replaces the one in the line. These are separate triggers, because a file keeps those that it has, and
 -- 0.1.4 creates its own again if they are missing.
 
