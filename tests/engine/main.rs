@@ -15,6 +15,7 @@ mod leases;
 mod looks;
 mod order;
 mod outages;
+#[allow(clippy::disallowed_methods)] // the server of the manual has a clock of its own
 mod outside;
 mod own_source;
 mod parallel;

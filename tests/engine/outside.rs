@@ -38,7 +38,7 @@ async fn two_replicas_keep_the_order_of_each_key_across_retries() {
             async move {
                 // Without the keys, later messages would finish first.
                 context.clock().sleep(SECOND / u32::from(body[0] + 1)).await;
-                if body[0] % 4 == 0 && context.attempt() == 1 {
+                if body[0].is_multiple_of(4) && context.attempt() == 1 {
                     return Err(HandlerError::from(std::io::Error::other("busy")));
                 }
                 sender.send(body[0]).unwrap();
