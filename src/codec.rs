@@ -225,7 +225,7 @@ pub struct ContentType<C> {
 }
 
 impl<C> ContentType<C> {
-    /// Sets the content type of `codec`.
+    /// Sets the content type of `codec`. `Json` and `Text` always write UTF-8, so that replaces any other `charset`.
     pub const fn new(content_type: &'static str, codec: C) -> Self {
         Self { content_type: Cow::Borrowed(content_type), codec }
     }
@@ -233,7 +233,10 @@ impl<C> ContentType<C> {
 
 impl<T, C: Codec<T>> Codec<T> for ContentType<C> {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
-        Ok(self.codec.encode(payload)?.with_content_type(self.content_type.clone()))
+        let message = self.codec.encode(payload)?;
+        let is_utf_8 = charset::declares_utf_8(&message);
+        let message = message.with_content_type(self.content_type.clone());
+        Ok(if is_utf_8 { charset::labelled_as_utf_8(message) } else { message })
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {

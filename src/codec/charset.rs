@@ -34,6 +34,14 @@ fn parameter(content_type: &str) -> Option<&str> {
     Some(value.trim().trim_matches(['"', '\''])).filter(|value| !value.is_empty())
 }
 
+/// Returns true if the content type names UTF-8, or is that of JSON without a charset.
+pub(super) fn declares_utf_8(message: &Message) -> bool {
+    message.content_type().is_some_and(|content_type| match parameter(content_type) {
+        Some(label) => Charset::named(label) == Some(Charset::UTF_8),
+        None => content_type == "application/json",
+    })
+}
+
 pub(super) fn in_content_encoding(message: &Message) -> Option<Charset> {
     label_words(message.content_encoding()?).find_map(Charset::named)
 }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use lz4_flex::block::{compress_prepend_size, decompress_into};
 
 use super::Codec;
+use super::charset::in_content_encoding;
 use super::compression::{LZ4_MAGIC, MAX_BYTES, label_words, with_plain_body};
 use crate::error::BoxError;
 use crate::message::Message;
@@ -103,7 +104,12 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
         if !self.always && compressed.len() >= message.body().len() {
             return Ok(message);
         }
-        Ok(message.with_body(compressed).with_content_encoding("lz4"))
+        Ok(match in_content_encoding(&message).filter(|charset| *charset != Charset::UTF_8) {
+            Some(charset) => {
+                message.with_body(compressed).with_content_encoding(format!("lz4:{}", charset.name()))
+            }
+            None => message.with_body(compressed).with_content_encoding("lz4"),
+        })
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {

@@ -1,7 +1,7 @@
 //! Bodies in other charsets than UTF-8, and with a byte order mark.
 
 use windlass::Message;
-use windlass::codec::{Codec, Decompress, Json, Lz4, Text};
+use windlass::codec::{Codec, ContentType, Decompress, Json, Lz4, Text};
 use windlass::dead_letters::{DeadLetters, Edit};
 use windlass::memory::MemoryBroker;
 use windlass::source::Nack;
@@ -68,6 +68,35 @@ fn a_body_that_is_no_text_in_its_charset_is_refused_with_the_cause() {
             assert!(error.to_string().contains(cause) && error.to_string().contains("charset"), "{error}");
         }
     }
+}
+
+#[test]
+fn a_content_type_never_labels_utf_8_as_another_charset() {
+    let name = "Müller".to_owned();
+    let json = ContentType::new("application/json; charset=ISO-8859-1", Json);
+    let message = json.encode(&name).unwrap();
+    assert_eq!(message.content_type(), Some("application/json; charset=utf-8"));
+    assert_eq!(Codec::<String>::decode(&json, &message).unwrap(), name);
+    let text = ContentType::new("text/csv; charset=utf-16", Text);
+    assert_eq!(text.decode(&text.encode(&name).unwrap()).unwrap(), name);
+}
+
+#[test]
+fn compression_keeps_the_charset_of_the_content_encoding() {
+    struct Wide;
+    impl Codec<String> for Wide {
+        fn encode(&self, text: &String) -> Result<Message, windlass::BoxError> {
+            Ok(Message::new(little_endian(text)).with_content_encoding("UTF-16LE"))
+        }
+
+        fn decode(&self, message: &Message) -> Result<String, windlass::BoxError> {
+            Text.decode(message)
+        }
+    }
+    let (codec, text) = (Lz4::new(Wide), "Müller ".repeat(10_000));
+    let message = codec.encode(&text).unwrap();
+    assert_eq!(message.content_encoding(), Some("lz4:UTF-16LE"));
+    assert_eq!(codec.decode(&message).unwrap(), text);
 }
 
 #[test]
