@@ -82,9 +82,11 @@ impl Requests for Session<'_> {
             {
                 return Ok(self.check_claim(&queue.name));
             }
+            // A broker that answers nothing, or blocks all requests, says nothing about this object.
             self.node.connect().await?;
+            self.node.check_alarm()?;
             match self.declare(object).await {
-                Err(error) if error.kind() != ErrorKind::Disconnected => {
+                Err(error) if !matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout) => {
                     Ok(Declared::Failed(error.with_context("object", object.to_string())))
                 }
                 declared => declared,

@@ -78,6 +78,12 @@ impl<'a> Management<'a> {
         Ok(())
     }
 
+    /// Fails if the open connection can send no request, because of an alarm.
+    pub(super) fn check_alarm(&self) -> Result<()> {
+        let is_blocked = self.session.as_ref().is_some_and(|session| !session.accepts_transfers());
+        if is_blocked { Err(in_alarm(self.operation)) } else { Ok(()) }
+    }
+
     pub(super) async fn describe(&mut self, queue: &str) -> Result<Description> {
         match self.request("GET", names::queue(queue), Value::Null).await {
             Ok(response) if response.status == "404" => Err(missing(self.operation, queue)),

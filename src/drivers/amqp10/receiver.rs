@@ -80,6 +80,7 @@ impl Receiver {
         let description = description.map(OnceLock::from).unwrap_or_default();
         let receiver = Self { slot, description, _task: AbortOnDropHandle::new(task) };
         if purpose.has_bindings()
+            && restorer.is_restoring(queue)
             && let Err(error) = restorer.catch_up().await
         {
             // Other messages must not wait for it. The task of the restorer goes on.

@@ -26,9 +26,10 @@ async fn failing_messages_hold_up_no_others_during_an_alarm() {
     for id in 0..30 {
         assert!(raw.publish("backlog", &id.to_string(), b"{}").await);
     }
-    broker.publish("backlog.dlq", "{}").await.unwrap();
     let source = broker.source("backlog").await.unwrap();
     source.ack(receive(&source).await.receipt).await.unwrap();
+    // Only a connection that publishes learns of the alarm, and an idle one closes after 20 s.
+    broker.publish("backlog.dlq", "{}").await.unwrap();
     node.memory_alarm(true).await;
     until("the alarm is reported", async || count("the broker has blocked publishing") == 1).await;
 

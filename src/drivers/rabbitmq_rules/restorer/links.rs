@@ -7,6 +7,7 @@ impl Restorer {
     /// Notes that a source could not connect. The dialer misses an outage that begins while no connection is open.
     pub(crate) fn note_failed_connect(&self, queue: &str) {
         self.state().doubt(queue);
+        self.has_work.notify_one();
     }
 
     /// Notes that a source has found its queue, so that its failed bindings are worth another attempt.
