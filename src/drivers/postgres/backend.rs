@@ -70,8 +70,15 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let (retention, old_schema) = (options.endpoint.retention, options.endpoint.old_schema);
     let server = Server::new(options);
     let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
-    server.dialer.start(|| connection.session()).await?;
-    schema::open(&connection, old_schema).await?;
+    let open = || async {
+        connection.session().await?;
+        match schema::open(&connection, old_schema).await {
+            Err(error) if error.kind() == ErrorKind::Disconnected => Err(error),
+            // Only a lost connection is worth another attempt.
+            opened => Ok(opened),
+        }
+    };
+    server.dialer.start(open).await??;
     let notifier = Arc::new(Notifier::default());
     let durability = Arc::new(DurabilityCheck::default());
     let publisher = Publisher {
@@ -182,9 +189,16 @@ impl Backend for PostgresBackend {
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            match self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await {
-                // The first subscriber creates the schema.
-                Err(error) if queues::is_missing(&error) => return Ok(()),
+            let send =
+                async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
+            match send(message.clone()).await {
+                Err(error) if queues::is_missing(&error) => {
+                    // The first subscriber creates the schema, perhaps just now.
+                    if !schema::exists(&self.connection, "broadcast").await? {
+                        return Ok(());
+                    }
+                    send(message).await?;
+                }
                 sent => sent?,
             }
             self.owners.sweep();

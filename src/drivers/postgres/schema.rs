@@ -54,6 +54,10 @@ impl Found {
     }
 }
 
+pub(super) async fn exists(connection: &Connection, operation: &'static str) -> Result<bool> {
+    Ok(Found::inspect(connection, operation).await?.is_some())
+}
+
 /// Migrates an old schema if that is allowed and quick. Returns an error if it remains too old for the driver.
 pub(super) async fn open(connection: &Connection, old_schema: OldSchema) -> Result<()> {
     if old_schema == OldSchema::Ignore {

@@ -188,6 +188,20 @@ async fn a_broadcast_reaches_all_subscribers_or_none_and_notifies_each() {
 }
 
 #[tokio::test]
+async fn a_broadcast_that_a_broken_trigger_rolls_back_fails() {
+    let (_, url) = new_database("broken_trigger").await;
+    let (owner, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
+    let _subscriber = broker.subscribe("news").await.unwrap();
+    let audit = "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO renamed_log VALUES (1);
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER audit AFTER INSERT ON windlass.messages FOR EACH ROW EXECUTE FUNCTION audit()";
+    owner.batch_execute(audit).await.unwrap();
+    assert_eq!(broker.broadcast("news", message("a")).await.unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[tokio::test]
 async fn many_subscribers_share_the_connections_and_get_concurrent_broadcasts_in_order() {
     let (_, url) = new_database("crowd").await;
     let (client, broker) = (connect(&url).await, windlass::open(&url).await.unwrap());
