@@ -212,6 +212,7 @@ impl Control {
     }
 
     /// Returns the time of the next call that all circuit breakers allow. `None` if they are closed.
+    #[inline]
     pub(super) fn circuit_opens_until(&self) -> Option<Instant> {
         self.breakers.iter().filter_map(CircuitBreaker::opens_until).max()
     }
@@ -225,6 +226,9 @@ impl Control {
         retries: Option<&RetryPolicy>,
         first_failed: Option<&Message>,
     ) -> Verdict {
+        if chosen == Settlement::Ack {
+            return Verdict::new(outcome, chosen); // no policy changes it
+        }
         let policy = Policy {
             retries,
             broker: self.capabilities,
@@ -242,20 +246,41 @@ impl Control {
         verdict::decide(outcome, chosen, &in_flight.message, &policy)
     }
 
-    /// Runs `change` with the current time. This is the only way to change the state, so no change misses its wake-up.
+    /// Runs `change` with the current time, and wakes the tasks that it concerns.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
         self.update_and_wake(change).0
     }
 
     /// Like [`update`](Self::update). Also returns true if it has woken a worker, and no further one is idle.
     pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
+        let (mut state, now) = self.lock();
+        (change(&mut state, now), self.follow_change(state, now))
+    }
+
+    /// Like [`update`](Self::update), but wakes no task if the result shows that the change `is_private`.
+    pub(super) fn update_unless<R>(
+        &self,
+        change: impl FnOnce(&mut State, Instant) -> R,
+        is_private: impl FnOnce(&R) -> bool,
+    ) -> R {
+        let (mut state, now) = self.lock();
+        let result = change(&mut state, now);
+        if !is_private(&result) {
+            self.follow_change(state, now);
+        }
+        result
+    }
+
+    /// Returns the state, which knows the readiness and the circuit breakers, and the current time.
+    #[inline(always)]
+    fn lock(&self) -> (MutexGuard<'_, State>, Instant) {
         let mut state = self.state.lock();
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
         if let Some(source) = self.source_state.as_ref().filter(|_| self.rules.batch_size > 1) {
             state.scheduler.observe_keys(source.borrow().are_keys_blocking);
         }
-        (change(&mut state, now), self.follow_change(state, now))
+        (state, now)
     }
 
     /// Takes the steps that follow from a change, and wakes the tasks that it concerns.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::{OptionFuture, join4};
+use futures::future::join4;
 
 use super::control::{Control, State};
 use super::in_flight::{InFlight, Notes};
@@ -102,29 +102,38 @@ impl Feed {
 
     /// Waits for the next message that may start. The stream must not drop this call and make another one.
     ///
-    /// `batch` is empty before and after it, and only saves an allocation.
+    /// `batch` is empty before and after it, and only saves an allocation. The future is moved for each message, so its rare
+    /// waits are boxed.
     pub(crate) async fn next(&self, batch: &mut Buffer) -> Result<Started> {
         let (control, Buffer(batch)) = (&*self.control, batch);
         if let circling @ 1.. = self.circling.load(Relaxed) {
-            intake::pause(control, REQUEUE_PAUSES.delay(circling, 0)).await;
+            Box::pin(intake::pause(control, REQUEUE_PAUSES.delay(circling, 0))).await;
         }
         let mut last = None;
         loop {
-            self.background.keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
+            if batch.is_empty() {
+                self.background
+                    .keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
+            }
             let interrupted = control.receivers.notified();
-            let step = control.update(|state, now| self.advance(last.take(), batch, state, now));
+            // Most calls begin with a receive, for which no other task waits.
+            let is_first = last.is_none();
+            let (step, began) = control.update_unless(
+                |state, now| (self.advance(last.take(), batch, state, now), now),
+                |(step, _)| is_first && matches!(step, Step::Receive(_)),
+            );
             match step {
                 Step::Start => {}
                 Step::Receive(wanted) => {
-                    let intake = Intake { control, key_of: self.key_of.as_ref(), batch };
+                    let intake = Intake { control, key_of: self.key_of.as_ref(), batch, began };
                     if let Err(error) = intake.receive(wanted, interrupted, &mut false).await {
                         control.update(|state, now| intake::end(control, wanted, batch, state, now));
-                        intake::recover(control, error).await?;
+                        Box::pin(intake::recover(control, error)).await?;
                         continue;
                     }
                 }
                 Step::Wait if control.source.health() != Health::Closed => {
-                    within(&*control.clock, CLOSE_CHECK, control.idle.notified()).await;
+                    Box::pin(within(&*control.clock, CLOSE_CHECK, control.idle.notified())).await;
                 }
                 Step::Wait | Step::Stop => {
                     let closed =
@@ -259,15 +268,15 @@ impl Feed {
         } else {
             Some((self.start_settlement(&mut in_flight), in_flight))
         };
-        let reported = settling.map(|(settling, in_flight)| async move {
+        async move {
+            let Some((settling, in_flight)) = settling else { return Ok(()) };
             let result = settling.await;
             let is_usual = in_flight.is_acked() && in_flight.message.attempt() == 1;
             if !(is_usual && result.is_ok() && in_flight.notes == Notes::default()) {
                 report::report(&control, slice::from_ref(&in_flight), slice::from_ref(&result), |_, _| ());
             }
             result
-        });
-        OptionFuture::from(reported).map(|result| result.unwrap_or(Ok(())))
+        }
     }
 
     /// Passes a verdict to the source.

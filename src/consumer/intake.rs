@@ -30,6 +30,7 @@ pub(super) struct Intake<'a> {
     pub(super) control: &'a Control,
     pub(super) key_of: Option<&'a KeyOf>,
     pub(super) batch: &'a mut Vec<Box<InFlight>>,
+    pub(super) began: Instant,
 }
 
 impl Intake<'_> {
@@ -78,9 +79,9 @@ impl Intake<'_> {
     /// Does the work for new messages that needs no lock.
     fn accept(&mut self, deliveries: impl IntoIterator<Item = Delivery>) {
         let Control { clock, routes, .. } = self.control;
-        let (now, wall) = (clock.now(), self.key_of.map(|_| clock.wall()));
+        let wall = self.key_of.map(|_| clock.wall());
         for Delivery { message, receipt } in deliveries {
-            let mut in_flight = InFlight::new(message, receipt, now);
+            let mut in_flight = InFlight::new(message, receipt, self.began);
             if let Some(wall) = wall {
                 // Only an ordered engine keeps messages for long. Another source may have another clock.
                 if self.control.rules.has_engine {

@@ -52,6 +52,7 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
 
 /// Passes a new message to the keeper and the scheduler.
 pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
+    (in_flight.since, in_flight.place.arrived_at) = (now, now);
     in_flight.notes = state.notes.get(&in_flight.message);
     resume_retry(control, &mut in_flight);
     if let Some(receipt) = in_flight.receipt.take() {

@@ -78,8 +78,10 @@ pub(super) struct Workers {
 #[derive(Clone, Copy)]
 enum Activity {
     Idle,
-    /// Has the number of messages that the worker waits for.
-    Receiving(usize),
+    Receiving {
+        wanted: usize,
+        began: Instant,
+    },
     Calling {
         began: Instant,
         is_rate_limited: bool,
@@ -138,7 +140,7 @@ impl Workers {
                 worker.tempo.begin_call(has_woken_last, &*control.clock).await;
             }
             match activity {
-                Activity::Receiving(wanted) => worker.receive(wanted, interrupted).await?,
+                Activity::Receiving { wanted, began } => worker.receive(wanted, began, interrupted).await?,
                 Activity::Calling { began, is_rate_limited } => worker.call(began, is_rate_limited).await,
                 Activity::Settling => worker.settle().await,
                 Activity::Idle => control.idle.notified().await,
@@ -160,7 +162,9 @@ impl Worker<'_> {
     fn end_activity(&mut self, state: &mut State, now: Instant) {
         match replace(&mut self.activity, Activity::None) {
             Activity::Idle => state.idle -= 1,
-            Activity::Receiving(wanted) => intake::end(self.control, wanted, &mut self.batch, state, now),
+            Activity::Receiving { wanted, .. } => {
+                intake::end(self.control, wanted, &mut self.batch, state, now)
+            }
             Activity::Calling { .. } => {
                 self.tempo.end_call(now);
                 lifecycle::end(self.control, &mut self.batch, state, now);
@@ -198,7 +202,7 @@ impl Worker<'_> {
                 self.tempo.call_began = now;
                 Activity::Calling { began: now, is_rate_limited: state.scheduler.rates.exist() }
             }
-            Step::Receive(wanted) => Activity::Receiving(wanted),
+            Step::Receive(wanted) => Activity::Receiving { wanted, began: now },
             Step::Wait => {
                 state.idle += 1;
                 Activity::Idle
@@ -210,9 +214,9 @@ impl Worker<'_> {
 
 /// The activities.
 impl Worker<'_> {
-    async fn receive(&mut self, wanted: usize, interrupted: Notified<'_>) -> Result<()> {
+    async fn receive(&mut self, wanted: usize, began: Instant, interrupted: Notified<'_>) -> Result<()> {
         let control = self.control;
-        let intake = Intake { control, key_of: self.shared.key_of.as_ref(), batch: &mut self.batch };
+        let intake = Intake { control, key_of: self.shared.key_of.as_ref(), batch: &mut self.batch, began };
         let Err(error) = intake.receive(wanted, interrupted, &mut self.tempo.is_quick).await else {
             return Ok(());
         };

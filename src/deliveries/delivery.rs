@@ -16,20 +16,19 @@ use crate::source::{Nack, Settlement};
 /// [postponed](crate::guide::from_a_client_loop#dropped-deliveries) instead, so that the loop gets past it.
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
-    message: Message,
-    /// `None` once the settlement has started.
+    /// `None` once the settlement has started, which consumes the delivery.
     started: Option<Started>,
     feed: Arc<Feed>,
 }
 
 impl StreamDelivery {
     pub(super) fn new(started: Started, feed: Arc<Feed>) -> Self {
-        Self { message: started.message().clone(), started: Some(started), feed }
+        Self { started: Some(started), feed }
     }
 
     /// Returns the message.
     pub fn message(&self) -> &Message {
-        &self.message
+        self.started.as_ref().map_or_else(|| unreachable!("the delivery is settled"), Started::message)
     }
 
     /// Settles the message by the result of your work, as a [consumer](crate::consumer::default_on_result) does. Returns the settlement.
@@ -132,6 +131,6 @@ impl Drop for StreamDelivery {
 
 impl fmt::Debug for StreamDelivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StreamDelivery").field("message", &self.message).finish_non_exhaustive()
+        f.debug_struct("StreamDelivery").field("message", self.message()).finish_non_exhaustive()
     }
 }

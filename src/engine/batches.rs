@@ -1,5 +1,6 @@
 //! Groups actions into batches, and limits the size of calls that take too long.
 
+use std::mem::swap;
 use std::time::Duration;
 
 use super::driver::{Action, CALL_LIMIT};
@@ -112,8 +113,8 @@ impl<T, P> Batches<T, P> {
         })
     }
 
-    /// Ends the last batch of a lane, which `took` this long, and returns the next one.
-    pub(super) fn next(&mut self, lane: Lane, took: Duration) -> Option<Batch<T, P>> {
+    /// Ends the last batch of a lane, which `took` this long. Moves the next one into the empty `batch`, or returns false.
+    pub(super) fn next(&mut self, lane: Lane, took: Duration, batch: &mut Batch<T, P>) -> bool {
         let line = &mut self.lanes[lane as usize];
         if let Progress::Sent { actions, settlements } = line.progress {
             self.settling -= settlements;
@@ -124,15 +125,25 @@ impl<T, P> Batches<T, P> {
                 line.size.was_fast(actions);
             }
         }
-        let (actions, values) = &mut line.waiting;
+        // The lane gets the memory of its last batch back, so a single ack allocates none.
+        swap(&mut line.waiting, batch);
+        let (actions, values) = batch;
         if actions.is_empty() {
             line.progress = Progress::Idle;
-            return None;
+            return false;
         }
-        let size = within_copy_limit(&actions[..line.size.limit(actions.len())]);
-        let settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
+        let mut size = line.size.limit(actions.len());
+        let mut settlements = size;
+        if lane == Lane::Others {
+            size = within_copy_limit(&actions[..size]);
+            settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
+        }
         line.progress = Progress::Sent { actions: size, settlements };
-        Some((actions.drain(..size).collect(), values.drain(..size).collect()))
+        if size < actions.len() {
+            line.waiting.0.extend(actions.drain(size..));
+            line.waiting.1.extend(values.drain(size..));
+        }
+        true
     }
 }
 
@@ -140,8 +151,13 @@ impl<T, P> Batches<T, P> {
 mod tests {
     use std::time::Duration;
 
-    use super::{Action, Batches, Lane};
+    use super::{Action, Batch, Batches, Lane};
     use crate::message::Message;
+
+    fn next_size(batches: &mut Batches<(), ()>, lane: Lane, took: Duration) -> Option<usize> {
+        let mut batch = Batch::default();
+        batches.next(lane, took, &mut batch).then_some(batch.0.len())
+    }
 
     #[test]
     fn a_burst_of_copies_is_split_and_a_burst_of_requeues_is_not() {
@@ -150,7 +166,7 @@ mod tests {
             for _ in 0..600 {
                 batches.push((), action.clone(), ());
             }
-            Vec::from_iter(std::iter::from_fn(|| Some(batches.next(Lane::Others, Duration::ZERO)?.0.len())))
+            Vec::from_iter(std::iter::from_fn(|| next_size(&mut batches, Lane::Others, Duration::ZERO)))
         };
         assert_eq!(sizes(Action::Retry { message: Message::new(""), delay: Duration::ZERO }), [256, 256, 88]);
         assert_eq!(sizes(Action::DeadLetter(Message::new(""))), [256, 256, 88]);
@@ -164,9 +180,9 @@ mod tests {
         let tasks = actions.map(|action| batches.push((), action, ()));
         assert_eq!(tasks, [Some(Lane::Acks), None, Some(Lane::Others), None]);
         for (lane, settling) in [(Lane::Acks, 3), (Lane::Others, 1)] {
-            assert_eq!(batches.next(lane, Duration::ZERO).unwrap().0.len(), 2);
+            assert_eq!(next_size(&mut batches, lane, Duration::ZERO), Some(2));
             assert_eq!((batches.settling(), batches.is_idle()), (settling, false));
-            assert!(batches.next(lane, Duration::ZERO).is_none());
+            assert_eq!(next_size(&mut batches, lane, Duration::ZERO), None);
         }
         assert_eq!((batches.settling(), batches.is_idle()), (0, true));
     }
@@ -178,7 +194,7 @@ mod tests {
             for _ in 0..8 {
                 batches.push((), Action::Remove, ());
             }
-            batches.next(Lane::Acks, Duration::from_secs(seconds)).unwrap().0.len()
+            next_size(&mut batches, Lane::Acks, Duration::from_secs(seconds)).unwrap()
         });
         assert_eq!(sizes, [8, 4, 2, 2, 4, 8]);
     }

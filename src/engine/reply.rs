@@ -49,5 +49,5 @@ impl Reply {
 }
 
 pub(super) fn first_error(results: Results) -> Result<()> {
-    results.into_iter().collect()
+    results.iter().find(|result| result.is_err()).cloned().unwrap_or(Ok(()))
 }

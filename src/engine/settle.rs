@@ -1,6 +1,7 @@
 //! Sends settlements and renewals to the broker in batches, and follows up those that fail.
 
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use smallvec::SmallVec;
 
-use super::batches::Lane;
+use super::batches::{Batch, Lane};
 use super::buffer::{Claim, Held};
 use super::delayed::Delay;
 use super::driver::{Action, CALL_LIMIT, Driver};
@@ -69,7 +70,9 @@ impl<D: Driver> Shared<D> {
             started
         });
         started.map(|mut results| {
-            stale.into_iter().for_each(|(place, error)| results.insert(place, Err(error)));
+            for (place, error) in stale {
+                results.insert(place, Err(error));
+            }
             results
         })
     }
@@ -181,32 +184,31 @@ impl<D: Driver> Shared<D> {
     /// Runs the task of a lane. If it panics, the waiting actions fail, because their callers would wait forever.
     async fn run_lane(self: Arc<Self>, lane: Lane) {
         if let Err(panic) = catch_async("settle", self.settle_batches(lane)).await {
-            self.with(|state| while state.batches.next(lane, Duration::ZERO).is_some() {});
+            self.with(|state| while state.batches.next(lane, Duration::ZERO, &mut Batch::default()) {});
             self.give_up(panic);
         }
     }
 
     /// Settles the batches of a lane until there are no more actions. New actions wait for the next batch.
     async fn settle_batches(self: &Arc<Self>, lane: Lane) {
-        let (mut took, mut gathered) = (Duration::ZERO, Results::new());
-        while let Some((actions, pending)) = self.with(|state| {
-            let batch = state.batches.next(lane, took);
+        let (mut took, mut batch, mut gathered) = (Duration::ZERO, Batch::default(), Results::new());
+        while self.with(|state| {
+            let has_batch = state.batches.next(lane, took, &mut batch);
             if state.is_released() {
                 self.progressed.notify_waiters();
             } else if state.receivers.count > 0 {
                 self.fetch_if_needed(state);
             }
-            batch
+            has_batch
         }) {
+            let (actions, pending) = &mut batch;
             let started = self.clock.now();
-            let mut results = self.carry_out(&self.for_driver(&actions), after(started, CALL_LIMIT)).await;
+            let mut results = self.carry_out(&self.for_driver(actions), started).await;
             took = self.clock.now().saturating_duration_since(started);
-            self.log_own_dead_letters(&actions, &pending, &results);
-            self.with(|state| {
-                self.follow_up(state, actions.into_iter().zip(&pending), &mut results, started)
-            });
+            self.log_own_dead_letters(actions, pending, &results);
+            self.with(|state| self.follow_up(state, actions.drain(..).zip(&*pending), &mut results, started));
             gathered.reserve(results.len());
-            for (Pending { reply, .. }, result) in pending.into_iter().zip(results) {
+            for (Pending { reply, .. }, result) in pending.drain(..).zip(results) {
                 self.reply(reply, result, &mut gathered);
             }
         }
@@ -254,20 +256,35 @@ impl<D: Driver> Shared<D> {
 
     /// Calls the driver, and repeats actions for about 5 s while the connection is lost or the broker is busy. Returns
     /// one result for each action, even if the driver did not.
-    async fn carry_out(&self, actions: &[(D::Token, Action)], end: Instant) -> Vec<Result<()>> {
+    async fn carry_out(&self, actions: &[(D::Token, Action)], started: Instant) -> Vec<Result<()>> {
         let mut calls = 0;
-        let time_left = || end.saturating_duration_since(self.clock.now());
-        let Some(mut results) =
-            within(&*self.clock, time_left(), self.settle_connected(actions, &mut calls)).await
-        else {
+        let settled =
+            within(&*self.clock, CALL_LIMIT, pin!(self.settle_connected(actions, &mut calls))).await;
+        let Some(mut results) = settled else {
             return vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()];
         };
+        if results.iter().any(Result::is_err) {
+            // The box keeps the task of each lane small.
+            Box::pin(self.repeat(actions, &mut results, calls, after(started, CALL_LIMIT))).await;
+        }
+        results
+    }
+
+    /// Repeats the actions for which the broker was busy, until the `end`.
+    async fn repeat(
+        &self,
+        actions: &[(D::Token, Action)],
+        results: &mut [Result<()>],
+        mut calls: u32,
+        end: Instant,
+    ) {
+        let time_left = || end.saturating_duration_since(self.clock.now());
         loop {
             let is_open =
                 |index: &usize| results[*index].as_ref().is_err_and(|error| self.is_worth_repeating(error));
             let open: Vec<_> = (0..actions.len()).filter(is_open).collect();
             if open.is_empty() || calls >= MAX_BUSY_CALLS || time_left() <= PAUSES.delay(calls, 0) {
-                return results;
+                return;
             }
             self.clock.sleep(PAUSES.delay(calls, 0)).await;
             let again: Vec<_> = open.iter().map(|index| actions[*index].clone()).collect();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
@@ -65,8 +66,10 @@ pub(super) struct Shared<D: Driver> {
 pub(super) struct Locked<'a, D: Driver> {
     state: &'a mut State<D::Token>,
     shared: &'a Shared<D>,
-    tasks: &'a mut Vec<BoxFuture<'static, ()>>,
+    tasks: &'a mut Tasks,
 }
+
+type Tasks = SmallVec<[BoxFuture<'static, ()>; 1]>;
 
 impl<D: Driver> Locked<'_, D> {
     /// Adds a task. Closing waits for it, and its panic [ends the receiving](Shared::give_up).
@@ -160,20 +163,25 @@ impl<D: Driver> Shared<D> {
 
     /// Runs `work` on the locked state. Then polls each task that it added, and spawns those that have to wait.
     pub(super) fn with<R>(&self, work: impl FnOnce(&mut Locked<'_, D>) -> R) -> R {
-        let mut tasks = Vec::new();
+        let mut tasks = Tasks::new();
         let result = {
             let mut state = self.state.lock();
             work(&mut Locked { state: &mut state, shared: self, tasks: &mut tasks })
         };
-        for mut task in tasks {
-            if let Some(runtime) = self.runtime() {
-                let _entered = runtime.enter();
-                if (&mut task).now_or_never().is_none() {
-                    runtime.spawn(tracked(&*self.clock, task));
-                }
-            }
+        if !tasks.is_empty() {
+            self.start_tasks(tasks);
         }
         result
+    }
+
+    fn start_tasks(&self, tasks: Tasks) {
+        let Some(runtime) = self.runtime() else { return };
+        let _entered = runtime.enter();
+        for mut task in tasks {
+            if (&mut task).now_or_never().is_none() {
+                runtime.spawn(tracked(&*self.clock, task));
+            }
+        }
     }
 
     /// Lets each `receive` fail for good. A task has died in the middle of its work, so no other one can continue it.
