@@ -31,6 +31,7 @@ pub(crate) struct Url {
     pub(crate) binary_password: Option<Vec<u8>>,
     pub(crate) hosts: Vec<Host>,
     /// The hosts before the settings have overridden them.
+    #[cfg_attr(not(feature = "sqs"), allow(dead_code))]
     pub(crate) written_hosts: Vec<Host>,
     /// The path without its first slash.
     pub(crate) path: String,

@@ -73,10 +73,6 @@ fn advice_is_given_once_and_says_when_it_is_for_code() {
         ("pass `--admin-url`, or set `Connector::management_api`", "pass `--admin-url`"),
         ("you can set `Connector::management_api` instead", "you can set `--admin-url` instead"),
         (
-            "run `windlass convert a --plain`, or use `convert_queue` with `None`",
-            "run `windlass convert a --plain`",
-        ),
-        (
             "keep a token in `password_file`, or return one from `Connector::credentials`",
             "keep a token in `password_file`",
         ),

@@ -215,12 +215,9 @@ fn warnings_advise_commands_and_user_data_stays_as_it_is() {
         let output = program.args(line.split(' ')).env("WINDLASS_URL", file.url()).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    run("create orders");
-    let converted = run("convert orders --max-per-key 1");
-    assert!(
-        converted.contains("`windlass convert orders --plain`") && !converted.contains("convert_queue"),
-        "{converted}"
-    );
+    file.execute(include_str!("../sqlite/format-6.sql"));
+    let created = run("create orders");
+    assert!(created.contains("`windlass migrate --url") && !created.contains("Connector"), "{created}");
     assert!(run("publish orders --file - --start-line 9").contains("no messages at or after line 9"));
     run("publish orders.dlq `create_queue` --id a");
     assert!(run("dlq peek orders").contains("`create_queue`"));

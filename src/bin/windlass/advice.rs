@@ -3,7 +3,6 @@
 /// Each name or phrase of the library, with what the CLI says instead. A phrase stands before the names in it.
 pub(crate) const REPLACEMENTS: &[(&str, &str)] = &[
     // These phrases are alternatives to a command or a flag that the text has just advised.
-    (", or use `convert_queue` with `None`", ""),
     (", or use `convert_queue`", ""),
     (" or `convert_queue`", ""),
     (" or `Connector::migrate`", ""),
