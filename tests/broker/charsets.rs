@@ -3,6 +3,7 @@
 use windlass::Message;
 use windlass::codec::{Codec, ContentType, Decompress, Json, Lz4, Text};
 use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::error::BoxError;
 use windlass::memory::MemoryBroker;
 use windlass::source::Nack;
 
@@ -85,11 +86,11 @@ fn a_content_type_never_labels_utf_8_as_another_charset() {
 fn compression_keeps_the_charset_of_the_content_encoding() {
     struct Wide;
     impl Codec<String> for Wide {
-        fn encode(&self, text: &String) -> Result<Message, windlass::BoxError> {
+        fn encode(&self, text: &String) -> Result<Message, BoxError> {
             Ok(Message::new(little_endian(text)).with_content_encoding("UTF-16LE"))
         }
 
-        fn decode(&self, message: &Message) -> Result<String, windlass::BoxError> {
+        fn decode(&self, message: &Message) -> Result<String, BoxError> {
             Text.decode(message)
         }
     }
