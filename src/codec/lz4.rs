@@ -96,6 +96,14 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
             )
             .into());
         }
+        if let Some(charset) = in_content_encoding(&message).filter(|charset| *charset != Charset::UTF_8) {
+            return Err(format!(
+                "`lz4` would replace the content encoding `{}` of the inner codec; put that charset into the \
+                 content type",
+                charset.name()
+            )
+            .into());
+        }
         check_size(message.body().len(), self.max_bytes)?;
         if !self.always && message.body().len() <= self.compress_above {
             return Ok(message);
@@ -104,12 +112,7 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
         if !self.always && compressed.len() >= message.body().len() {
             return Ok(message);
         }
-        Ok(match in_content_encoding(&message).filter(|charset| *charset != Charset::UTF_8) {
-            Some(charset) => {
-                message.with_body(compressed).with_content_encoding(format!("lz4:{}", charset.name()))
-            }
-            None => message.with_body(compressed).with_content_encoding("lz4"),
-        })
+        Ok(message.with_body(compressed).with_content_encoding("lz4"))
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {

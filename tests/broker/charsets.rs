@@ -83,7 +83,7 @@ fn a_content_type_never_labels_utf_8_as_another_charset() {
 }
 
 #[test]
-fn compression_keeps_the_charset_of_the_content_encoding() {
+fn compression_never_replaces_the_label_of_a_charset() {
     struct Wide;
     impl Codec<String> for Wide {
         fn encode(&self, text: &String) -> Result<Message, BoxError> {
@@ -94,10 +94,8 @@ fn compression_keeps_the_charset_of_the_content_encoding() {
             Text.decode(message)
         }
     }
-    let (codec, text) = (Lz4::new(Wide), "Müller ".repeat(10_000));
-    let message = codec.encode(&text).unwrap();
-    assert_eq!(message.content_encoding(), Some("lz4:UTF-16LE"));
-    assert_eq!(codec.decode(&message).unwrap(), text);
+    let error = Lz4::new(Wide).encode(&"Müller".to_owned()).unwrap_err().to_string();
+    assert!(error.contains("put that charset into the content type"), "{error}");
 }
 
 #[test]
