@@ -48,6 +48,11 @@ impl Charset {
     /// If the bytes are not valid in the charset. No character is replaced.
     pub fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
         let (charset, bytes) = Self::marked(bytes).unwrap_or((self, bytes));
-        charset.0.decode_without_bom_handling_and_without_replacement(bytes).ok_or(NotText(charset))
+        let text = if charset == Self::UTF_8 {
+            std::str::from_utf8(bytes).ok().map(Cow::Borrowed) // also fast in a debug build
+        } else {
+            charset.0.decode_without_bom_handling_and_without_replacement(bytes)
+        };
+        text.ok_or(NotText(charset))
     }
 }

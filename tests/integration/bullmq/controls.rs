@@ -78,7 +78,7 @@ impl MessageSource for Wrapper {
 }
 
 #[tokio::test]
-async fn a_wrapper_keeps_the_stall_with_one_method_which_a_warning_names() {
+async fn a_blockage_behind_any_wrapper_is_logged_and_with_inner_source_it_is_a_stall() {
     let mut shop = Shop::open(6).await;
     shop.node.run("await kept.queue.pause()").await;
     shop.broker.publish("orders", "{}").await.unwrap();
@@ -88,10 +88,10 @@ async fn a_wrapper_keeps_the_stall_with_one_method_which_a_warning_names() {
         let source = Arc::new(Wrapper { source: shop.source().await, names_inner_source });
         let handle = async |_: Value, _: Context| Ok::<_, HandlerError>(());
         let consumer = QueueConsumer::new(source, handle).start().unwrap();
-        let has_warning = || logs.count("its status does not show this") == 1;
-        let is_stalled = || matches!(consumer.progress(), Progress::Stalled(_));
-        until("the blockage shows", async || has_warning() || is_stalled()).await;
-        assert_eq!(has_warning(), !names_inner_source, "{}", logs.text());
+        until("the source warns", async || logs.count("is paused") > 0).await;
+        if names_inner_source {
+            until("the consumer stalls", async || matches!(consumer.progress(), Progress::Stalled(_))).await;
+        }
     }
 }
 

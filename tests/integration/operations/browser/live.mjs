@@ -18,7 +18,7 @@ await run(async (page, arrive) => {
     await arrive('All delayed messages');
     await page.getByText('Nothing consumes this queue').waitFor();
     assert.equal(await page.locator('td.error').innerText(), `failed: ⟨U+202E⟩${html}`);
-    assert.match(await page.locator('td.due').innerText(), /^in (59|60) min$/);
+    assert.match(await page.locator('td.due').innerText(), /^in (1h|59m( \d+s)?)$/);
     await page.locator('.waiting a').click();
     await arrive(html);
     await confirm('Run now…', 'Run 1 delayed message now', '1 delayed message made ready');
