@@ -20,7 +20,7 @@ impl Charset {
     pub const UTF_8: Self = Self(&encoding_rs::UTF_8_INIT);
 
     /// A charset in which each byte is valid.
-    #[cfg(feature = "_tls")]
+    #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
     pub(crate) const LATIN_1: Self = Self(&encoding_rs::WINDOWS_1252_INIT);
 
     /// Returns the charset that a label such as `ISO-8859-1` names.
