@@ -6,10 +6,9 @@
 //! keeper calls the source, which takes the lock of the engine. Neither ever calls back. The handler, the codec and the
 //! user's other functions run without a lock.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, watch};
 use tokio::task;
@@ -59,6 +58,7 @@ pub(super) struct Control {
     pub(super) interrupt: CancellationToken,
     pub(super) log: ResultLog,
     pub(super) warnings: WarningLimits,
+    /// Workers contend for it, and then the lock of the standard library is faster than that of parking_lot.
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -274,7 +274,7 @@ impl Control {
     /// Returns the state, which knows the readiness and the circuit breakers, and the current time.
     #[inline(always)]
     fn lock(&self) -> (MutexGuard<'_, State>, Instant) {
-        let mut state = self.state.lock();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
         if let Some(source) = self.source_state.as_ref().filter(|_| self.rules.batch_size > 1) {
@@ -333,7 +333,7 @@ impl Control {
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        read(&self.state.lock())
+        read(&self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the view, after the changes that follow from the time, the readiness and the circuit breakers.

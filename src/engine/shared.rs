@@ -5,12 +5,11 @@
 //! block. A consumer may hold its own lock while it calls the engine, but never the other way round.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
@@ -40,6 +39,7 @@ pub(super) struct Shared<D: Driver> {
     pub(super) capabilities: Capabilities,
     pub(super) lease: LeaseLength,
     pub(super) clock: Arc<dyn Clock>,
+    /// Workers contend for it, and then the lock of the standard library is faster than that of parking_lot.
     state: Mutex<State<D::Token>>,
     /// Wakes `receive` calls that wait.
     pub(super) arrived: Notify,
@@ -165,7 +165,7 @@ impl<D: Driver> Shared<D> {
     pub(super) fn with<R>(&self, work: impl FnOnce(&mut Locked<'_, D>) -> R) -> R {
         let mut tasks = Tasks::new();
         let result = {
-            let mut state = self.state.lock();
+            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             work(&mut Locked { state: &mut state, shared: self, tasks: &mut tasks })
         };
         if !tasks.is_empty() {
