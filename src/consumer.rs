@@ -3,9 +3,8 @@
 //! # Spans
 //!
 //! Each call of a handler runs in a span `process <queue>` with the field names of OpenTelemetry's [conventions for
-//! messaging](https://github.com/open-telemetry/semantic-conventions/tree/v1.39.0/docs/messaging). With the feature
-//! `otel`, the parent of this span is the span that published the message. This needs a layer of
-//! `tracing-opentelemetry` 0.34 in your subscriber. With another version, no trace context is passed on.
+//! messaging](https://github.com/open-telemetry/semantic-conventions/tree/v1.39.0/docs/messaging). With
+//! `trace_context_layer!` in your subscriber, the parent of this span is the span that published the message.
 //!
 //! Each message of a batch has such a span, too. The handler runs in a further span, which links to them.
 

@@ -83,7 +83,7 @@
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
 //! | `metrics` | no | consumer metrics: `metrics::recorder` |
-//! | `otel` | no | OpenTelemetry trace contexts in message headers |
+//! | `opentelemetry` | no | OpenTelemetry trace contexts in message headers: `trace_context_layer!` |
 //! | `admin` | no | creating the queues and the user of a service on RabbitMQ: `admin` |
 //! | `serde` | yes | settings and options from a configuration file |
 //! | `schemars` | no | their JSON schemas |

@@ -38,6 +38,9 @@ use crate::backoff::RetryRule;
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;
 pub use trace::TraceParent;
+#[cfg(feature = "opentelemetry")]
+#[doc(hidden)]
+pub use trace::{Propagation, RawContext};
 
 pub(crate) use expiration::{cannot_expire, refuse_expiration};
 pub(crate) use id::Identity;

@@ -9,9 +9,9 @@ use std::str::FromStr;
 use super::{HeaderValue, Message};
 use crate::error::{Error, ErrorKind};
 
-#[cfg(feature = "otel")]
+#[cfg(feature = "opentelemetry")]
 mod otel;
-#[cfg(not(feature = "otel"))]
+#[cfg(not(feature = "opentelemetry"))]
 mod otel {
     //! Without OpenTelemetry, spans have no trace context.
 
@@ -27,6 +27,8 @@ mod otel {
     pub(crate) fn set_sender(_: &Span, _: &Message) {}
 }
 
+#[cfg(feature = "opentelemetry")]
+pub use otel::{Propagation, RawContext};
 pub(crate) use otel::{current, set_sender};
 
 const TRACE_PARENT: &str = "traceparent";
@@ -157,7 +159,7 @@ impl Message {
 
     /// Copies the correlation id and the trace context of `cause`, except those that this message already has.
     ///
-    /// In a handler, call [`Context::carry`](crate::Context::carry). With the feature `otel`, the trace context of
+    /// In a handler, call [`Context::carry`](crate::Context::carry). With `trace_context_layer!`, the trace context of
     /// the current span takes precedence.
     #[must_use]
     pub fn caused_by(self, cause: &Message) -> Self {
@@ -203,7 +205,7 @@ impl Message {
         }
     }
 
-    #[cfg(feature = "otel")]
+    #[cfg(feature = "opentelemetry")]
     fn trace_state(&self) -> Option<&str> {
         match self.headers().get(TRACE_STATE)? {
             HeaderValue::Text(text) => Some(text),

@@ -2,6 +2,9 @@ use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use opentelemetry::trace::{SpanKind, Status, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt;
 use windlass::codec::Raw;
 use windlass::memory::MemoryBroker;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
@@ -17,7 +20,8 @@ fn attribute(span: &SpanData, name: &str) -> String {
 async fn a_message_carries_the_trace_from_publisher_to_handler_and_on() {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
-    let _guard = log_to(tracing_opentelemetry::layer().with_tracer(provider.tracer("test")));
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _guard = log_to(layer.and_then(windlass::trace_context_layer!()));
 
     let memory = MemoryBroker::new();
     let (broker, orders) = (memory.broker(), memory.queue("orders"));
@@ -54,6 +58,14 @@ async fn a_message_carries_the_trace_from_publisher_to_handler_and_on() {
         mail.trace_parent().unwrap().trace_id().get().to_be_bytes(),
         sent.span_context.trace_id().to_bytes()
     );
+}
+
+#[test]
+fn the_trace_context_layer_enables_no_further_level() {
+    let logs =
+        tracing_subscriber::registry().with(tracing_subscriber::fmt::layer().with_filter(LevelFilter::WARN));
+    let with_traces = logs.with(windlass::trace_context_layer!());
+    assert_eq!(tracing::Subscriber::max_level_hint(&with_traces), Some(LevelFilter::WARN));
 }
 
 #[tokio::test]

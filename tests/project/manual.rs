@@ -149,18 +149,3 @@ fn each_example_is_compiled_as_the_reader_sees_it() {
         }
     }
 }
-
-/// With another version, traces break without an error, so readers depend on these numbers.
-#[test]
-fn the_opentelemetry_versions_are_those_of_the_manifest() {
-    let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
-    for (file, name) in [
-        ("docs/production.md", "opentelemetry"),
-        ("docs/production.md", "tracing-opentelemetry"),
-        ("src/consumer.rs", "tracing-opentelemetry"),
-    ] {
-        let version = manifest["dependencies"][name]["version"].as_str().unwrap();
-        let expected = format!("`{name}` {version} ");
-        assert!(read(file).replace('\n', " ").contains(&expected), "{file} should name {expected}");
-    }
-}

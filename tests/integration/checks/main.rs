@@ -6,6 +6,7 @@ mod api;
 mod compiler;
 mod diagnostics;
 mod package;
+mod rustls;
 
 use windlass_integration as support;
 
