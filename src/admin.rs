@@ -233,7 +233,7 @@ impl Admin {
         for conflict in &survey.conflicts {
             tracing::warn!(
                 conflict,
-                "part of the `Deployment` conflicts with existing broker settings, and was not applied"
+                "part of the deployment conflicts with existing broker settings, and was not applied"
             );
         }
         Ok(survey.plan())

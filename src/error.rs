@@ -1,6 +1,7 @@
 //! The error of sources and brokers.
 
 mod escaped;
+mod fix;
 mod panic;
 
 use std::error::Error as StdError;
@@ -11,7 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use escaped::{Escaped, OneLine};
+#[doc(hidden)]
+pub use fix::Fix;
 pub(crate) use panic::{Caught, catch, catch_async, catch_started, panic_text};
+
+use crate::text::abridge;
+
+/// The characters that an error keeps of its explanation, and of each piece of context. They can quote any input.
+const MAX_MESSAGE: usize = 4_000;
+const MAX_CONTEXT: usize = 1_000;
 
 /// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -145,6 +154,8 @@ struct Repr {
     outage_delay: Option<Duration>,
     operation: &'static str,
     message: Option<String>,
+    /// The fix with which `message` ends, and the place at which its words start.
+    fix: Option<(Fix, usize)>,
     context: Vec<(&'static str, String)>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
@@ -161,22 +172,47 @@ impl Error {
             outage_delay: None,
             operation,
             message: None,
+            fix: None,
             context: Vec::new(),
             source: None,
         }))
     }
 
-    /// Sets the explanation, such as `the lease is 0 s; use at least 1 s`.
+    /// Sets the explanation, such as `the lease is 0 s; use at least 1 s`. Of a very long one, the middle is left out.
     #[must_use]
     pub fn with_message(mut self, message: impl Into<String>) -> Self {
-        self.0.message = Some(message.into());
+        self.0.message = Some(abridge(message.into(), MAX_MESSAGE));
+        self.0.fix = None;
         self
+    }
+
+    /// Sets the explanation to a cause and its fix.
+    pub(crate) fn with_fix(self, cause: impl Into<String>, fix: Fix) -> Self {
+        let mut error = self.with_message(cause);
+        let message = error.0.message.get_or_insert_default();
+        *message += "; ";
+        error.0.fix = Some((fix, message.len()));
+        *message += fix.in_code();
+        error
+    }
+
+    /// Returns this error with other words for its fix, and for those of its causes. Public only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_wording(mut self, words: fn(Fix) -> &'static str) -> Self {
+        if let (Some(message), Some((fix, start))) = (&mut self.0.message, self.0.fix) {
+            message.replace_range(start.., words(fix));
+        }
+        match self.source().and_then(|source| source.downcast_ref::<Self>()).cloned() {
+            Some(cause) => self.with_source(cause.with_wording(words)),
+            None => self,
+        }
     }
 
     /// Adds a piece of context, such as the queue. Never pass a password.
     #[must_use]
     pub fn with_context(mut self, key: &'static str, value: impl Into<String>) -> Self {
-        self.0.context.push((key, value.into()));
+        self.0.context.push((key, abridge(value.into(), MAX_CONTEXT)));
         self
     }
 
@@ -358,7 +394,7 @@ fn write_causes(error: &dyn StdError, f: &mut fmt::Formatter<'_>) -> fmt::Result
 
 #[cfg(test)]
 mod tests {
-    use super::{Chain, Error, ErrorKind};
+    use super::{Chain, Error, ErrorKind, Fix};
 
     #[test]
     fn display_prints_one_layer_and_chain_prints_all() {
@@ -377,6 +413,16 @@ mod tests {
         assert_eq!(missing.with_message("the file is missing").to_string(), "open: the file is missing");
         let refused = Error::new(ErrorKind::Refused, "publish").with_message("the queue is full");
         assert_eq!(refused.to_string(), "publish: refused by the broker: the queue is full");
+    }
+
+    #[test]
+    fn other_words_replace_only_the_fix_also_in_a_cause() {
+        let missing = Error::new(ErrorKind::NotFound, "open").with_fix("no `create_queue`", Fix::CreateQueue);
+        let error = Error::new(ErrorKind::Other, "move").with_source(missing.with_context("line", "7"));
+        assert_eq!(
+            Chain(&error.with_wording(|_| "create it")).to_string(),
+            "move: failed: open: no `create_queue`; create it (line 7)"
+        );
     }
 
     #[test]

@@ -7,8 +7,9 @@ use std::ops::Deref;
 
 use crate::codec::size::{MAX_BYTES, TooLarge, check_size};
 use crate::codec::{Codec, Json};
-use crate::error::{BoxError, Error, ErrorKind, Result};
+use crate::error::{BoxError, Error, ErrorKind, Fix, Result};
 use crate::message::Message;
+use crate::text::shorten;
 
 /// The suffix of an empty RabbitMQ queue that exists while a consumer retries all its messages.
 #[cfg(any(feature = "admin", feature = "json", feature = "rabbitmq"))]
@@ -322,13 +323,13 @@ pub(crate) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     };
     Err(Error::new(ErrorKind::Invalid, operation)
         .with_message(text)
-        .with_context("name", name.escape_debug().to_string()))
+        .with_context("name", shorten(name, 60).escape_debug().to_string()))
 }
 
 /// Returns the error for a queue that does not exist.
 pub(crate) fn missing(operation: &'static str, queue: &str) -> Error {
-    let text = format!("queue \"{queue}\" does not exist; create it with `create_queue`");
-    Error::new(ErrorKind::NotFound, operation).with_message(text)
+    Error::new(ErrorKind::NotFound, operation)
+        .with_fix(format!("queue \"{queue}\" does not exist"), Fix::CreateQueue)
 }
 
 /// Returns the error for an exchange that does not exist.

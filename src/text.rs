@@ -1,10 +1,14 @@
 //! Makes texts from bytes and from durations, and keeps them short. Public only for the CLI.
 
 mod charset;
+#[cfg(feature = "dashboard")]
+mod deceptive;
 
 use std::time::Duration;
 
 pub use charset::{Charset, NotText};
+#[cfg(feature = "dashboard")]
+pub use deceptive::deceptive;
 
 /// Returns at most `max_bytes` of a text, cut between two characters. For a text that is stored or compared.
 pub(crate) fn cut(text: &str, max_bytes: usize) -> &str {
@@ -16,6 +20,18 @@ pub fn shorten(text: &str, characters: usize) -> String {
     match text.char_indices().nth(characters) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+/// Replaces the middle of a text that has more characters with an ellipsis. For an error, which ends with its fix.
+pub(crate) fn abridge(text: String, characters: usize) -> String {
+    let start = text.char_indices().nth(characters / 2);
+    let end = text.char_indices().nth_back(characters / 2);
+    match start.zip(end) {
+        Some(((start, _), (end, last))) if start <= end => {
+            format!("{}…{}", &text[..start], &text[end + last.len_utf8()..])
+        }
+        _ => text,
     }
 }
 
@@ -34,12 +50,16 @@ pub fn age(age: Duration) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{age, cut, duration, shorten};
+    use super::{abridge, age, cut, duration, shorten};
 
     #[test]
     fn a_text_is_cut_between_characters() {
         assert_eq!([0, 1, 2, 3, 9].map(|bytes| cut("aéb", bytes)), ["", "a", "a", "aé", "aéb"]);
         assert_eq!([0, 2, 3].map(|characters| shorten("aéb", characters)), ["…", "aé…", "aéb"]);
+        assert_eq!(
+            ["éabé", "éabcé", "éa1234cé"].map(|text| abridge(text.into(), 4)),
+            ["éabé", "éa…cé", "éa…cé"]
+        );
     }
 
     #[test]

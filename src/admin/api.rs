@@ -12,10 +12,9 @@ use serde_json::{Value, json};
 
 use super::{Admin, Deployment, Hidden};
 use crate::clock::{Clock, within};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
-use crate::network::tls::trust_store_fix;
 use crate::text::shorten;
 
 /// A connection to the management API for one call of [`Admin`].
@@ -142,18 +141,15 @@ impl Api {
         http::send(request).await.map_err(|failure| self.unanswered(failure))
     }
 
-    fn error(&self, kind: ErrorKind) -> Error {
+    pub(super) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(kind, self.operation).with_context("url", self.url.as_str())
     }
 
     fn unanswered(&self, failure: Failure) -> Error {
         match failure {
             Failure::Certificate(error) => {
-                let first = trust_store_fix();
-                let text = format!(
-                    "a TLS certificate was rejected; {first}check `Admin::ca` and `Admin::client_certificate`"
-                );
-                self.error(ErrorKind::Refused).with_message(text).with_transient(false).with_source(error)
+                let refused = self.error(ErrorKind::Refused).with_transient(false).with_source(error);
+                refused.with_fix(http::rejected_certificate(), Fix::CheckAdminCertificates)
             }
             Failure::Disconnected(error) => {
                 let error = self.error(ErrorKind::Disconnected).with_source(error);
@@ -189,11 +185,11 @@ impl Api {
                 shorten(&self.secrets.hide(&reason), MAX_REASON)
             }
         };
-        let fix = match kind {
-            ErrorKind::Unauthorized => "; check the management API credentials in `Admin::new`",
-            _ => "",
-        };
-        self.error(kind).with_message(format!("{status}: {reason}{fix}")).with_transient(transient)
+        let (error, cause) = (self.error(kind).with_transient(transient), format!("{status}: {reason}"));
+        match kind {
+            ErrorKind::Unauthorized => error.with_fix(cause, Fix::CheckAdminLogin),
+            _ => error.with_message(cause),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 use super::api::{Api, Request};
 use super::{Deployment, retention};
-use crate::error::Result;
+use crate::error::{ErrorKind, Fix, Result};
 use crate::queue::dead_letter_queue;
 use crate::topology::standard::standard_queue;
 
@@ -142,10 +142,8 @@ impl<'a> Survey<'a> {
         let found = self.api.get(&["users", user]).await?;
         match (&found, &deployment.password) {
             (None, None) => {
-                return Err(self.api.invalid(
-                    "`user` does not exist on the broker; to create it, set a password with \
-                     `Deployment::password`",
-                ));
+                let error = self.api.error(ErrorKind::Invalid);
+                return Err(error.with_fix("`user` does not exist on the broker", Fix::SetServicePassword));
             }
             (None, Some(password)) => {
                 let body = json!({"password": password.0, "tags": ""});

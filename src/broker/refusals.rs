@@ -1,7 +1,7 @@
 //! The errors for operations that a broker lacks. The memory broker returns the same ones when it imitates that broker.
 
 use super::Reservation;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Fix};
 use crate::topology::DECLARE;
 
 fn refusal(operation: &'static str, fix: &'static str) -> Error {
@@ -13,8 +13,8 @@ pub(crate) fn unsupported(operation: &'static str) -> Error {
 }
 
 pub(crate) fn cannot_list() -> Error {
-    let fix = "pass the queue names explicitly; on RabbitMQ, you can set `Connector::management_api` instead";
-    refusal("list queues", fix)
+    Error::new(ErrorKind::Unsupported, "list queues")
+        .with_fix("this connection cannot list queues", Fix::NameQueues)
 }
 
 pub(crate) fn cannot_route() -> Error {

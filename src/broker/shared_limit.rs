@@ -73,7 +73,8 @@ impl Broker {
     /// `Invalid` if `calls` or `period` is 0, or the name does not have 1 to 200 bytes. `Refused` without the permission.
     /// `Unsupported` except on PostgreSQL, SQLite, Redis and in memory.
     pub async fn shared_limit(&self, name: &str, calls: u32, period: Duration) -> Result<SharedLimit> {
-        check(name, calls, period)?;
+        check_name(name)?;
+        check_rate(name, calls, period)?;
         let spacing = Spacing::new(calls, period.min(LONGEST_WAIT));
         let limit = SharedLimit::new(self.clone(), name.into(), spacing, StoreClock::default());
         let clock = self.clock();
@@ -82,21 +83,28 @@ impl Broker {
     }
 }
 
-fn check(name: &str, calls: u32, period: Duration) -> Result<()> {
-    let text = if !(1..=LONGEST_NAME).contains(&name.len()) || name.contains('\0') {
-        format!(
-            "the limit's name is empty, too long, or contains a NUL character; use 1 to {LONGEST_NAME} bytes \
-             of text"
-        )
-    } else if calls == 0 || period.is_zero() {
-        format!(
-            "limit {name:?} has an invalid rate of {calls} calls in {period:?}; use at least 1 call, and a \
-             period greater than 0"
-        )
-    } else {
+fn check_name(name: &str) -> Result<()> {
+    if (1..=LONGEST_NAME).contains(&name.len()) && !name.contains('\0') {
         return Ok(());
-    };
-    Err(Error::new(ErrorKind::Invalid, Reservation::OPERATION).with_message(text))
+    }
+    Err(invalid(format!(
+        "the limit's name is empty, too long, or contains a NUL character; use 1 to {LONGEST_NAME} bytes of \
+         text"
+    )))
+}
+
+fn check_rate(name: &str, calls: u32, period: Duration) -> Result<()> {
+    if calls > 0 && !period.is_zero() {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "limit {name:?} has an invalid rate of {calls} calls in {period:?}; use at least 1 call, and a period \
+         greater than 0"
+    )))
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, Reservation::OPERATION).with_message(text)
 }
 
 impl SharedLimit {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::compression::Compression;
 use super::tls::{Tls, Verify};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 
 /// The settings of a connection to any broker. The other fields override parts of `url`.
 ///
@@ -132,18 +132,18 @@ impl Settings {
             let known = self.set(&name.to_lowercase(), &value);
             if !known.map_err(|error| error.with_context("variable", &variable))? {
                 // The connection could stay unencrypted.
-                if name.starts_with("TLS") || name.starts_with("SSL") {
+                if name
+                    .split('_')
+                    .any(|word| ["TLS", "TSL", "SSL"].iter().any(|start| word.starts_with(start)))
+                {
                     let error =
                         Error::new(ErrorKind::Invalid, "read settings").with_context("variable", variable);
-                    return Err(error.with_message(
-                        "unknown environment variable; for the valid names, see the API docs \
-                            of `Settings`",
-                    ));
+                    return Err(error.with_fix("unknown environment variable", Fix::LookUpVariables));
                 }
                 tracing::warn!(
                     variable,
-                    "ignoring an unknown environment variable; for the valid names, see the API docs of \
-                     `Settings`"
+                    "ignoring an unknown environment variable; for the valid names, see `windlass --help` or \
+                     the API docs of `Settings`"
                 );
             }
         }
@@ -251,7 +251,9 @@ mod tests {
         assert_eq!((host.as_deref(), port, user), (Some("a"), Some(7), None));
         assert_eq!(tls.unwrap().ca_file, Some("/ca".into()));
         assert!(read(&[("MQ_PORT", "x")]).unwrap_err().to_string().contains("MQ_PORT"));
-        assert!(read(&[("MQ_TLS_CA", "/ca")]).is_err());
+        for misspelt in ["MQ_TLS_CA", "MQ_TSL", "MQ_USE_TLS", "MQ_ENABLE_SSL"] {
+            assert!(read(&[(misspelt, "true")]).is_err(), "{misspelt}");
+        }
     }
 
     #[test]

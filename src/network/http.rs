@@ -42,6 +42,17 @@ impl From<reqwest::Error> for Failure {
     }
 }
 
+/// Returns the explanation of [`Failure::Certificate`].
+pub(crate) fn rejected_certificate() -> &'static str {
+    match tls::is_trust_store_empty() {
+        true => {
+            "a TLS certificate was rejected, and the system trust store is empty; install the package \
+             `ca-certificates` if the server has a public CA"
+        }
+        false => "a TLS certificate was rejected",
+    }
+}
+
 /// Returns TLS settings that trust `ca` and the system trust store. Certificates and the key are in PEM format.
 pub(crate) fn tls_config(
     ca: Option<&[u8]>,

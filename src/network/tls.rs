@@ -4,6 +4,7 @@
 mod errors;
 #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 mod files;
+mod provider;
 mod verifier;
 
 use std::sync::{Arc, LazyLock};
@@ -17,6 +18,7 @@ pub(crate) use errors::explain;
 #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 pub(crate) use files::Encryption;
 
+use self::provider::provider;
 use self::verifier::Verifier;
 use crate::connection::Verify;
 use crate::error::{Error, ErrorKind, Result};
@@ -28,13 +30,9 @@ static SYSTEM: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
-/// Returns the first fix for a refused certificate if the system trusts no CA, as in a slim container image. It ends with
-/// `or`, so that the usual fix can follow. Otherwise, the text is empty.
-pub(crate) fn trust_store_fix() -> &'static str {
-    match SYSTEM.is_empty() {
-        true => "the system trust store is empty; install the package `ca-certificates`, or ",
-        false => "",
-    }
+/// Returns true if the system trusts no CA, as in a slim container image.
+pub(crate) fn is_trust_store_empty() -> bool {
+    SYSTEM.is_empty()
 }
 
 type Versions = [&'static rustls::SupportedProtocolVersion];
@@ -64,8 +62,7 @@ pub(super) fn client_config(
         _ => RootCertStore::empty(),
     };
     roots.add_parsable_certificates(own.iter().cloned());
-    #[allow(deprecated)] // since rustls 0.23.48, because ring has no post-quantum algorithms
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = provider()?;
     let verifier =
         Verifier { roots, pinned: own, verify, algorithms: provider.signature_verification_algorithms };
     let unusable = |error| {
@@ -74,7 +71,7 @@ pub(super) fn client_config(
         )
         .with_source(error)
     };
-    let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(versions);
+    let config = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
     let config = config.map_err(unusable)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     match identity {
         Some((chain, key)) => config.with_client_auth_cert(chain, key).map_err(unusable),

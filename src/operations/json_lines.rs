@@ -37,6 +37,7 @@
 //! If you edit the body or a header, your change applies. [`Broker::caveats`](crate::Broker::caveats) names the parts
 //! that a broker lets no copy keep.
 
+mod dumps;
 mod headers;
 mod import;
 mod lines;
@@ -51,10 +52,10 @@ use serde_json::{Map, Value};
 
 // Only for the CLI.
 #[doc(hidden)]
-pub use import::{Import, Imported};
-
-#[cfg(feature = "dashboard")]
-pub(super) use headers::write_value;
+pub use self::{
+    headers::write_value,
+    import::{Import, Imported},
+};
 
 use crate::drivers::exports;
 use crate::error::{Error, ErrorKind, Result};
@@ -162,7 +163,9 @@ fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
         // The parser has only seen this line, so its number is of no use.
         let reason = error.to_string().replace(" at line 1 column ", " at column ");
         invalid(match error.is_data() {
-            true => format!("{reason}; see `windlass::json_lines` for the fields"),
+            true => {
+                format!("{reason}; see `windlass publish --help` or `windlass::json_lines` for the fields")
+            }
             false => format!("invalid JSON: {reason}; write one JSON value on each line"),
         })
     })

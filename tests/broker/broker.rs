@@ -165,6 +165,25 @@ async fn an_empty_too_long_or_unprintable_queue_name_is_refused() {
 }
 
 #[tokio::test]
+async fn an_error_shortens_a_name_of_10_mb() {
+    let broker = MemoryBroker::new().broker();
+    broker.create_queue("orders").await.unwrap();
+    let name = "q".repeat(10_000_000);
+    let options = windlass::source::SourceOptions::default().with_dead_letter_queue(&name);
+    for error in [
+        broker.create_queue(&name).await.unwrap_err(),
+        broker.publish(&name, "lamp").await.unwrap_err(),
+        broker.publish_to(&name, "key", "lamp").await.unwrap_err(),
+        broker.stats(&name).await.unwrap_err(),
+        broker.source(&name).await.err().unwrap(),
+        broker.source_with("orders", &options).await.err().unwrap(),
+    ] {
+        let text = format!("{error:?}");
+        assert!(text.len() < 5_000 && text.contains("qqq…"), "{}", &text[..200]);
+    }
+}
+
+#[tokio::test]
 async fn typed_queues_are_created_together() {
     const ORDERS: windlass::Queue<u64> = windlass::Queue::new("orders");
     const PARCELS: windlass::Queue<String> = windlass::Queue::new("parcels");

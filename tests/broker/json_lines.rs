@@ -146,7 +146,7 @@ async fn an_error_of_the_broker_names_the_line_from_which_to_go_on() {
         .fail_next(Operation::Publish, Error::new(ErrorKind::Unconfirmed, "publish").with_message("frozen"));
     pipe.write_all(b"2\n").await.unwrap();
     let error = running.await.unwrap().unwrap_err().to_string();
-    for text in ["frozen; all earlier lines were published", "`Import::start_line` to 2 (", "may duplicate"] {
+    for text in ["frozen; all earlier lines were published", "`--start-line 2` (", "may duplicate"] {
         assert!(error.contains(text), "{error}");
     }
 }

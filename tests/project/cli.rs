@@ -1,13 +1,14 @@
 #[path = "../../src/bin/windlass"]
 #[allow(dead_code)] // `main` uses the rest
 pub(crate) mod program {
-    pub(crate) mod advice;
     pub(crate) mod args;
     mod bodies;
     pub(crate) mod commands;
     mod editing;
+    mod errors;
     mod files;
     mod letters;
+    mod limits;
     mod live;
     mod messages;
     mod queues;
@@ -185,7 +186,14 @@ fn errors_have_exit_codes_and_no_passwords() {
             3,
             "queue \"orders\" does not exist; create it with `windlass create`",
         ),
-        ("create orders --max-per-key 0", Some("memory:"), 2, "`--max-per-key`"),
+        ("create orders --max-per-key 0", Some("memory:"), 2, "use 1 for ordering"),
+        (
+            "status `create_queue`",
+            Some("memory:"),
+            3,
+            "queue \"`create_queue`\" does not exist; create it with `windlass create`",
+        ),
+        ("limit resume api --read-only", Some("memory:"), 2, "read-only"),
         ("dlq list orders --url memory:", Some("ftp:"), 3, "queue \"orders.dlq\" does not exist"),
     ] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
@@ -249,9 +257,46 @@ fn warnings_advise_commands_and_user_data_stays_as_it_is() {
     };
     file.execute(include_str!("../sqlite/format-6.sql"));
     let created = run("create orders");
-    assert!(created.contains("`windlass migrate --url") && !created.contains("Connector"), "{created}");
+    assert!(created.contains("`windlass migrate --url"), "{created}");
     assert!(run("publish orders --file - --start-line 9").contains("no messages at or after line 9"));
     run("publish orders.dlq `create_queue` --id a");
     assert!(run("dlq peek orders").contains("`create_queue`"));
     assert!(run("dlq edit orders --id a --set-body `create_queue` --dry-run").contains("`create_queue`"));
+}
+
+#[tokio::test]
+async fn all_scripts_emoji_and_spaces_are_shown_as_written_and_control_characters_are_not() {
+    let memory = MemoryBroker::new();
+    let orders = memory.queue("orders");
+    let source = orders.source();
+    let plain = ["नमस्ते", "สวัสดี", "❤️", "12\u{a0}000\u{a0}€"].map(|text| (text, text));
+    let deceptive = [("a\u{1b}[2J", r"a\u{1b}[2J"), ("b\u{202e}\u{200b}", r"b\u{202e}\u{200b}")];
+    for (id, (text, shown)) in plain.into_iter().chain(deceptive).enumerate() {
+        let message = Message::new(format!("body {text}")).with_id(id.to_string());
+        orders.publish(message.with_key(format!("key {text}")).with_header("note", format!("header {text}")));
+        let cause = windlass::source::Cause::new("terminal").with_detail(format!("error {text}"));
+        source.nack(receive(&source).await.receipt, Nack::dead_letter(cause)).await.unwrap();
+        let (output, _) = run(&memory, &format!("dlq peek orders --id {id}")).await;
+        for part in ["body", "key", "header", "error"] {
+            assert!(output.contains(&format!("{part} {shown}")), "{part}: {output}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_pause_of_a_shared_limit_is_shown_and_ended() {
+    let memory = MemoryBroker::new();
+    let second = std::time::Duration::from_secs(1);
+    let limit = memory.broker().shared_limit("payments-api", 100, second).await.unwrap();
+    limit.pause(second * 7_200).await.unwrap();
+
+    let seconds =
+        run_json(&memory, "limit status payments-api").await["paused_for_seconds"].as_u64().unwrap();
+    assert!((7_000..=7_200).contains(&seconds), "{seconds}");
+    assert_eq!(run(&memory, "limit resume payment-api").await.0, "limit payment-api was not paused");
+    assert!(limit.paused_for().await.unwrap().is_some());
+
+    assert_eq!(run_json(&memory, "limit resume payments-api").await["resumed"], true);
+    assert_eq!(limit.paused_for().await.unwrap(), None);
+    assert_eq!(run(&memory, "limit status payments-api").await.0, "limit payments-api is not paused");
 }

@@ -3,8 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 #[cfg(feature = "cli")]
-mod advice;
-#[cfg(feature = "cli")]
 mod cli;
 mod layers;
 mod logs;

@@ -1,6 +1,7 @@
 //! The command line.
 
 pub(crate) mod letters;
+pub(crate) mod limits;
 pub(crate) mod live;
 pub(crate) mod registry;
 
@@ -14,6 +15,7 @@ use windlass::source::{Body, SourceOptions};
 use windlass::{Error, ErrorKind, Result};
 
 use self::letters::Dlq;
+use self::limits::Limit;
 use self::live::Messages;
 pub(crate) use self::live::{Consent, Filter, WholeQueue};
 use self::registry::Registry;
@@ -164,6 +166,9 @@ pub(crate) enum Command {
     Empty(WholeQueue),
     /// Delete a queue and its messages, keeping its dead letters
     Delete(WholeQueue),
+    /// Show or end the pause of a shared rate limit
+    #[command(subcommand)]
+    Limit(Limit),
     /// Serve a web dashboard for queues, messages and dead letters
     Dashboard(Serve),
     /// Serve queue metrics for Prometheus
@@ -358,7 +363,11 @@ impl Command {
     /// Returns true if the command can change the broker. The dashboard refuses its changes itself.
     fn changes(&self) -> bool {
         match self {
-            Self::Create(_) | Self::Relay(_) | Self::Convert(_) | Self::Migrate { .. } => true,
+            Self::Create(_)
+            | Self::Relay(_)
+            | Self::Convert(_)
+            | Self::Migrate { .. }
+            | Self::Limit(Limit::Resume { .. }) => true,
             Self::Publish(Publish { dry_run, .. })
             | Self::Move(Move { dry_run, .. })
             | Self::Dlq(Dlq::Redrive { dry_run, .. }) => !dry_run,
@@ -369,6 +378,7 @@ impl Command {
             Self::Dlq(Dlq::Summary(_) | Dlq::List(_) | Dlq::Peek { .. } | Dlq::Export(_))
             | Self::Messages(Messages::List(_) | Messages::Peek { .. })
             | Self::Status(_)
+            | Self::Limit(Limit::Status { .. })
             | Self::Dashboard(_)
             | Self::Metrics(_)
             | Self::Completions { .. } => false,
@@ -411,6 +421,7 @@ impl Cli {
             Command::Publish(_) => ("publish", "publish"),
             Command::Convert(_) => ("convert", "convert queue"),
             Command::Migrate { .. } => ("migrate", "migrate"),
+            Command::Limit(_) => ("limit", "use shared limit"),
             _ => return Ok(()),
         };
         if self.source_options() == SourceOptions::default() {

@@ -4,10 +4,9 @@ use std::borrow::Cow;
 
 use windlass::Message;
 use windlass::codec::{Codec, Decompress, Raw, RecordViewer, SchemaId};
-use windlass::error::Chain;
 use windlass::text::Charset;
 
-use super::advice;
+use super::errors::explain;
 
 /// The decompressed bytes that one command keeps. A few KiB on the broker can expand to 64 MiB for each message.
 const MAX_BYTES: usize = 16 << 20;
@@ -64,7 +63,7 @@ impl Decoded {
                 *room = room.saturating_sub(json.len());
                 Ok(json)
             }
-            Err(error) => Err(advice::for_cli(&Chain(&error).to_string())),
+            Err(error) => Err(explain(&error)),
         };
         Some(Self { id, result: Some(result) })
     }

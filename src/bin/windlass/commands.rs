@@ -8,7 +8,7 @@ use windlass::{Broker, Result};
 
 use super::args::{Cli, Command, Watched};
 use super::terminal::{Output, note};
-use super::{letters, live, messages, queues, servers, status};
+use super::{letters, limits, live, messages, queues, servers, status};
 
 /// Runs a command. `other` is the broker to which messages move, if it is another one.
 pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> Result<Output> {
@@ -56,6 +56,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             messages::relay(broker, options, other.unwrap_or(broker), command).await,
             slice::from_ref(&command.queue),
         ),
+        Command::Limit(command) => (limits::run(broker, command).await, &[][..]),
         Command::Dashboard(command) => (
             servers::dashboard(
                 overview(broker, options, &command.watched),

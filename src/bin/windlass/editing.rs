@@ -14,7 +14,7 @@ use windlass::{Error, ErrorKind, Message, Result};
 
 use super::args::letters::Changes;
 use super::args::{Consent, variable};
-use super::terminal::{Exit, Output, agrees, note, note_verbatim, printable, warn_of};
+use super::terminal::{Exit, Output, agrees, note, printable, warn_of};
 use super::{files, views};
 
 /// The size of the largest file with a new body.
@@ -83,7 +83,7 @@ async fn redrive(
     }
     warn_of(&plan.caveats(), queue);
     if let Some(body) = body.filter(|_| dry_run || !yes) {
-        note_verbatim(&format!("the new body is: {}", shorten(&String::from_utf8_lossy(body), 500)));
+        note(&format!("the new body is: {}", shorten(&String::from_utf8_lossy(body), 500)));
     }
     let json = |count: u64| json!({ "id": message.id(), "redriven": count, "dry_run": dry_run });
     if dry_run {

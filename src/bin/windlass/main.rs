@@ -1,13 +1,14 @@
 //! The program `windlass`: queues, messages and dead letters on the command line.
 
 mod admin;
-mod advice;
 mod args;
 mod bodies;
 mod commands;
 mod editing;
+mod errors;
 mod files;
 mod letters;
+mod limits;
 mod live;
 mod messages;
 mod queues;
@@ -25,19 +26,22 @@ use futures::future::join_all;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
-use windlass::error::Chain;
 use windlass::{Broker, Connector, ErrorKind, Result};
 
 use self::args::{Cli, Command};
-use self::terminal::{Exit, Output, Warnings, note};
+use self::errors::explain;
+use self::terminal::{Exit, Output, note};
 
 #[tokio::main]
 async fn main() {
+    // Unlike the library's own TLS provider, ring runs on every CPU. Nothing can have installed another one yet.
+    #[allow(deprecated)] // since rustls 0.23.48, because ring has no post-quantum algorithms
+    let _ = rustls::crypto::ring::default_provider().install_default();
     let warnings = tracing_subscriber::fmt::layer()
         .without_time()
         .with_target(false)
         .with_ansi(false)
-        .with_writer(|| Warnings);
+        .with_writer(io::stderr);
     tracing_subscriber::registry()
         .with(warnings)
         .with(
@@ -53,7 +57,7 @@ async fn main() {
             ErrorKind::NotFound | ErrorKind::Unroutable => Exit::NotFound,
             _ => Exit::Failed,
         };
-        Output { exit, ..Output::default() }.with_notes([Chain(&error).to_string()])
+        Output { exit, ..Output::default() }.with_notes([explain(&error)])
     });
     if let Some(text) = output.render(cli.json) {
         // Ignores errors of the output, which a program such as `head` may have closed.

@@ -8,7 +8,6 @@ use serde_json::json;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
 use tokio::sync::watch;
-use windlass::error::Chain;
 use windlass::json_lines::{Import, Imported};
 use windlass::overview::{Count, Counts, Overview};
 use windlass::source::SourceOptions;
@@ -16,9 +15,8 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
 use super::args::{Move, Publish, Relay};
-use super::terminal::{
-    self, Exit, Output, Progress, note, note_verbatim, printable, several, stop_signal, warn_of,
-};
+use super::errors::explain;
+use super::terminal::{self, Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
 
 const BUFFER: usize = 256 << 10;
 
@@ -71,7 +69,7 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     let has_ending = [".json", ".jsonl", ".ndjson"].iter().any(|ending| body.ends_with(ending));
     if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {
         let source = if body == "-" { "standard input" } else { "a file" };
-        note_verbatim(&format!(
+        note(&format!(
             "the body is the literal text `{body}`; to read messages from {source} instead, pass \
              `--file {body}`"
         ));
@@ -112,10 +110,8 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
         Some(file) => Box::new(check_file(&import, file).await?),
         None => Box::new(tokio::io::stdin()),
     };
-    let (import, input) = (
-        import.on_bad_line(|error| note(&Chain(error).to_string())),
-        BufReader::with_capacity(BUFFER, input),
-    );
+    let (import, input) =
+        (import.on_bad_line(|error| note(&explain(error))), BufReader::with_capacity(BUFFER, input));
     if command.dry_run { import.check(input).await } else { import.run(input).await }
 }
 
@@ -183,7 +179,7 @@ pub(crate) async fn transfer(
     }
     let output =
         Output::new(text, json!({ "moved": moved, "refused": refused, "left": left, "dry_run": false }));
-    let notes = progress.refused.iter().take(MAX_NAMED).map(|error| Chain(error).to_string());
+    let notes = progress.refused.iter().take(MAX_NAMED).map(explain);
     Ok(output.with_notes(notes).exit_if(progress.ended_early, Exit::Incomplete))
 }
 

@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
-use windlass::error::Chain;
 use windlass::overview::{Counts, Overview, QueueStatus, Trend, Verdict};
 use windlass::text::{age, shorten};
 use windlass::{Error, ErrorKind, Result};
 
 use super::args::Status;
+use super::errors::explain;
 use super::terminal::{Exit, Output, note, printable, table};
 use super::views;
 
@@ -89,7 +89,7 @@ fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool, lacks_api: bool) -> i
     let output = statuses.map_or_else(
         |error| {
             Output::new("failed to read the queue counts; retrying", Value::Null)
-                .with_notes([Chain(&error).to_string()])
+                .with_notes([explain(&error)])
         },
         |statuses| describe(&statuses, lacks_api),
     );
@@ -138,7 +138,7 @@ fn describe(statuses: &[QueueStatus], lacks_api: bool) -> Output {
     let errors = Vec::from_iter(statuses.iter().filter_map(|status| status.counts.as_ref().err()));
     Output::new(text, Value::from_iter(statuses.iter().map(to_json)))
         .exit_if(!errors.is_empty(), Exit::Failed)
-        .with_notes(errors.into_iter().map(|error| Chain(error).to_string()).chain(remarks(statuses)))
+        .with_notes(errors.into_iter().map(explain).chain(remarks(statuses)))
 }
 
 /// Returns each remark once, with its queues, because one policy can match all of them.
@@ -268,7 +268,7 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
         value["group"] = json!(group);
     }
     if let Err(error) = counts {
-        value["error"] = json!(Chain(error).to_string());
+        value["error"] = json!(explain(error));
     }
     value
 }

@@ -10,9 +10,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
 use windlass::overview::Count;
-use windlass::text::shorten;
-
-use super::advice;
+use windlass::text::{deceptive, shorten};
 
 /// The time between two lines of progress, if standard error is no terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,29 +85,9 @@ fn escape_json(json: &str) -> String {
     json.chars().map(escape).collect()
 }
 
-/// Writes an error or a note to standard error, with the library's advice in the terms of the CLI.
+/// Writes an error or a note to standard error. Ignores errors, because there is no other place to report them.
 pub(crate) fn note(text: &str) {
-    note_verbatim(&advice::for_cli(text));
-}
-
-/// Like [`note`], for a text that quotes user data. Ignores errors, because there is no other place to report them.
-pub(crate) fn note_verbatim(text: &str) {
     let _ = writeln!(io::stderr(), "windlass: {}", printable(text));
-}
-
-/// Standard error for the library's log, with its advice in the terms of the CLI.
-pub(crate) struct Warnings;
-
-impl Write for Warnings {
-    /// The subscriber passes each event as one whole line.
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        writeln!(io::stderr(), "{}", advice::for_cli(String::from_utf8_lossy(line).trim_end()))?;
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
-    }
 }
 
 /// Writes the caveats of a command that does not act, in the form in which the library logs those of one that does.
@@ -234,11 +212,16 @@ pub(crate) fn messages(count: Count) -> String {
     format!("{} message{}", amount(count), if count.value() == Some(1) { "" } else { "s" })
 }
 
-/// Escapes characters that can control a terminal.
+/// Returns a text as one line, with escapes for the characters that could control a terminal or deceive its reader.
 pub(crate) fn printable(text: &str) -> String {
-    let escape = |char: char| match char {
-        '"' | '\'' | '\\' => char.to_string(),
-        _ => char.escape_debug().to_string(),
-    };
-    text.chars().map(escape).collect()
+    let mut deceptive = deceptive(text).peekable();
+    let mut line = String::with_capacity(text.len());
+    for (index, character) in text.char_indices() {
+        match deceptive.next_if(|&(place, _)| place == index) {
+            _ if character.is_control() => line.extend(character.escape_debug()),
+            Some(_) => line.extend(character.escape_unicode()),
+            None => line.push(character),
+        }
+    }
+    line
 }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::{Breakdown, CauseGroup, Summary};
+use windlass::json_lines::write_value;
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 use windlass::text::{age, shorten};
@@ -257,7 +258,7 @@ fn to_json_value(value: &HeaderValue) -> Value {
         HeaderValue::Timestamp(seconds) => json!(time(*seconds)),
         HeaderValue::List(values) => values.iter().map(to_json_value).collect(),
         HeaderValue::Table(headers) => to_json_object(headers),
-        other => other.as_i64().map_or_else(|| json!(format!("{other:?}")), |number| json!(number)),
+        other => other.as_i64().map_or_else(|| write_value(other), |number| json!(number)),
     }
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::schedule::{Pause, Reservation};
-use super::{LOG, SharedLimit};
+use super::{LOG, SharedLimit, check_name};
+use crate::broker::Broker;
 use crate::error::{Escaped, Result};
 use crate::warnings::limited_warn;
 
@@ -70,10 +71,18 @@ impl SharedLimit {
     }
 
     async fn change_pause(&self, request: Pause) -> Result<Duration> {
-        let name = &*self.0.name;
-        let left =
-            self.0.store.call(Reservation::OPERATION, |backend| backend.pause_limit(name, request)).await;
-        let left = left.map_err(|error| error.with_context("limit", name))?;
+        self.0.store.change_pause(&self.0.name, request).await
+    }
+}
+
+impl Broker {
+    /// Applies a request to the pause of a limit, and returns the time until that ends. Public only for the CLI, which does
+    /// not know the rate of the limit.
+    #[doc(hidden)]
+    pub async fn change_pause(&self, limit: &str, request: Pause) -> Result<Duration> {
+        check_name(limit)?;
+        let left = self.call(Reservation::OPERATION, |backend| backend.pause_limit(limit, request)).await;
+        let left = left.map_err(|error| error.with_context("limit", limit))?;
         Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
     }
 }

@@ -18,10 +18,9 @@ use super::registry::{Login, SchemaRegistry};
 use super::schema::{Registered, Schema};
 use crate::clock::{Clock, within};
 use crate::codec::SchemaId;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
-use crate::network::tls::trust_store_fix;
 use crate::text::shorten;
 
 const OPERATION: &str = "use schema registry";
@@ -197,7 +196,11 @@ impl Client {
     }
 
     pub(super) fn error(&self, kind: ErrorKind, text: impl Into<String>) -> Error {
-        Error::new(kind, OPERATION).with_message(text).with_context("url", self.url.as_str())
+        self.unexplained(kind).with_message(text)
+    }
+
+    fn unexplained(&self, kind: ErrorKind) -> Error {
+        Error::new(kind, OPERATION).with_context("url", self.url.as_str())
     }
 
     async fn parse<S: Schema>(&self, stored: Stored, context: Option<&str>) -> Result<S> {
@@ -281,12 +284,8 @@ impl Client {
     fn unanswered(&self, failure: Failure) -> Error {
         match failure {
             Failure::Certificate(error) => {
-                let text = format!(
-                    "a TLS certificate was rejected; {}check the host in the URL, `SchemaRegistry::ca` and \
-                     `client_certificate`",
-                    trust_store_fix()
-                );
-                self.error(ErrorKind::Disconnected, text).with_source(error)
+                let refused = self.unexplained(ErrorKind::Disconnected).with_source(error);
+                refused.with_fix(http::rejected_certificate(), Fix::CheckRegistryCertificates)
             }
             Failure::Disconnected(error) => {
                 let text =
@@ -307,8 +306,15 @@ impl Client {
             message: String,
         }
         let refusal = serde_json::from_slice::<Refusal>(body).ok();
-        let (kind, fix) = match (status.as_u16(), refusal.as_ref().map(|refusal| refusal.error_code)) {
-            (401, _) => (ErrorKind::Unauthorized, "check `basic_auth` or `bearer_token`, and each `header`"),
+        let code = refusal.as_ref().map(|refusal| refusal.error_code);
+        let reason = refusal
+            .filter(|refusal| self.secrets.hide(&refusal.message) == refusal.message)
+            .map(|refusal| format!(" ({:?})", shorten(&refusal.message, MAX_REASON)));
+        let cause = format!("the registry replied {status}{}", reason.unwrap_or_default());
+        let (kind, fix) = match (status.as_u16(), code) {
+            (401, _) => {
+                return self.unexplained(ErrorKind::Unauthorized).with_fix(cause, Fix::CheckRegistryLogin);
+            }
             (403, _) => (ErrorKind::Unauthorized, "give these credentials access to the subject"),
             (404, Some(40400..=40499)) => (ErrorKind::NotFound, missing),
             // A registry also has a code for a path that it does not know.
@@ -323,10 +329,7 @@ impl Client {
             }
             _ => (ErrorKind::Other, "check the registry's health and logs"),
         };
-        let reason = refusal
-            .filter(|refusal| self.secrets.hide(&refusal.message) == refusal.message)
-            .map(|refusal| format!(" ({:?})", shorten(&refusal.message, MAX_REASON)));
-        self.error(kind, format!("the registry replied {status}{}; {fix}", reason.unwrap_or_default()))
+        self.error(kind, format!("{cause}; {fix}"))
     }
 }
 

@@ -135,8 +135,8 @@ impl<'a> Request<'a> {
 }
 
 /// The end of the error for a missing retry or dead-letter topic.
-pub(super) const CREATION_FIX: &str = "; to create it, use `create_queue` on the main topic, with `group` in the URL (see \
-     `docs/brokers/kafka.md`)";
+pub(super) const CREATION_FIX: &str = "; to create it, use `create_queue` or `windlass create` on the main topic, with \
+     `group` in the URL (see `docs/brokers/kafka.md`)";
 
 fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     let purpose = match role {
@@ -173,7 +173,10 @@ pub(super) fn of_connection(code: Code, reason: &str, has_connected: bool) -> Op
         // The text of the broker can name the user.
         Code::Authentication => Error::new(ErrorKind::Unauthorized, "connect").with_message(WRONG_LOGIN),
         Code::SSL if reason.contains("certificate verify failed") => {
-            let first = crate::network::tls::trust_store_fix();
+            let first = match crate::network::tls::is_trust_store_empty() {
+                true => "the system trust store is empty; install the package `ca-certificates`, or ",
+                false => "",
+            };
             permanent(&format!(
                 "; {first}set `tls_ca_file`; if the certificate is for another host name, also set \
                  `tls_verify=ca`"

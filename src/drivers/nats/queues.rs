@@ -10,7 +10,7 @@ use super::connection::Session;
 use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, twins};
 use crate::clock::{Clock, SystemClock, after};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
 
 pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -37,13 +37,8 @@ impl Queue {
         match api.consumer(&name, consumer).await? {
             Some(consumer) => Ok(Some(Self { stream, consumer })),
             None if is_private(&stream, group) => Ok(None),
-            None => Err(api.error(
-                ErrorKind::NotFound,
-                format!(
-                    "stream \"{name}\" has no consumer \"{group}\"; set the `group` option to the name of a \
-                     durable consumer, or create one with `nats consumer add`"
-                ),
-            )),
+            None => Err(Error::new(ErrorKind::NotFound, api.operation)
+                .with_fix(format!("stream \"{name}\" has no consumer \"{group}\""), Fix::NameConsumer)),
         }
     }
 

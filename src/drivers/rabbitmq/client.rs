@@ -24,7 +24,7 @@ use crate::drivers::rabbitmq_rules::restorer::Restorer;
 use crate::drivers::rabbitmq_rules::risks::RiskLog;
 use crate::drivers::rabbitmq_rules::wait::WayBuilder;
 use crate::drivers::rabbitmq_rules::{Counter, Depth, count_reliably};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 
 /// The time limit for one command, including the time to connect.
@@ -87,10 +87,8 @@ impl Client {
         if !is_missing {
             return explain_look_up(error, self.consuming.version()).with_context("queue", queue);
         }
-        let text = format!(
-            "queue \"{queue}\" does not exist; create it with `create_queue`, or `declare` its topology"
-        );
-        Error::new(ErrorKind::NotFound, operation).with_message(text)
+        let cause = format!("queue \"{queue}\" does not exist");
+        Error::new(ErrorKind::NotFound, operation).with_fix(cause, Fix::CreateOrDeclareQueue)
     }
 
     /// Returns false only if the queue is known to be missing.

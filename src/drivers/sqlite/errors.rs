@@ -7,7 +7,7 @@ use std::time::Duration;
 use rusqlite::ErrorCode;
 
 use super::schema::VERSION;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Fix};
 use crate::queue::missing;
 
 pub(super) type Outcome<T> = Result<T, Failure>;
@@ -66,9 +66,9 @@ impl Failure {
     }
 
     pub(super) fn explain(self, operation: &'static str, path: &Path) -> Error {
-        let error = |kind, text: &str| {
-            Error::new(kind, operation).with_message(text).with_context("file", path.display().to_string())
-        };
+        let of_file = |kind| Error::new(kind, operation).with_context("file", path.display().to_string());
+        let error = |kind, text: &str| of_file(kind).with_message(text);
+        let not_found = |cause, fix| of_file(ErrorKind::NotFound).with_fix(cause, fix);
         // Only a publish can be unconfirmed. The other operations can be repeated.
         let unknown =
             |kind| if matches!(operation, "publish" | "broadcast") { ErrorKind::Unconfirmed } else { kind };
@@ -97,13 +97,9 @@ impl Failure {
             Self::NoFolder => {
                 error(ErrorKind::NotFound, "the directory does not exist; create it, or check the path")
             }
-            Self::NoFile => error(
-                ErrorKind::NotFound,
-                "the database file does not exist; check the path, or create the file with `create_queue` \
-                 (without a `mode` parameter in the URL)",
-            ),
+            Self::NoFile => not_found("the database file does not exist", Fix::CreateSqliteFile),
             Self::NoSchema => {
-                error(ErrorKind::NotFound, "the database has no queues; create one with `create_queue`")
+                not_found("the queue does not exist, as the database has no queues", Fix::CreateQueue)
             }
             Self::NewerSchema(found) => error(
                 ErrorKind::Unsupported,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rustls::{AlertDescription, CertificateError};
 
-use super::{SYSTEM, trust_store_fix};
+use super::is_trust_store_empty;
 use crate::error::{Error, ErrorKind};
 
 /// Returns an error with the fix, if TLS has caused `error`. Waiting does not help against it.
@@ -28,8 +28,9 @@ pub(crate) fn explain(error: &(dyn StdError + 'static)) -> Option<Error> {
         rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
             "renew the server's certificate, or turn off the check with `tls_verify=none`"
         }
-        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) if SYSTEM.is_empty() => {
-            &format!("{}set `tls_ca_file` if the server has a private CA", trust_store_fix())
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) if is_trust_store_empty() => {
+            "the system trust store is empty; install the package `ca-certificates`, or set `tls_ca_file` if the \
+             server has a private CA"
         }
         rustls::Error::InvalidCertificate(_) => {
             "set `tls_ca_file` to the server's certificate or its CA certificate, or turn off the check with \

@@ -13,11 +13,12 @@ use super::jobs::Task;
 use super::page::{Frame, Page, render};
 use super::selection::Selection;
 use super::text::{self, Body};
-use super::{App, actions, marks};
+use super::{App, actions};
 use crate::codec::charset::readable_body;
 use crate::dead_letters::Edit;
 use crate::error::{Error, ErrorKind};
 use crate::message::Message;
+use crate::text::deceptive;
 
 /// The size of the largest body in a form.
 const MAX_BYTES: usize = 64 << 10;
@@ -57,11 +58,11 @@ fn editable(message: &Message) -> Option<String> {
     let body = readable_body(message, MAX_BYTES).ok().filter(|body| body.len() <= MAX_BYTES)?;
     let mut text = String::from_utf8(body.into_owned()).ok()?;
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
-        return (!text.contains('\r') && marks::marked(&text).next().is_none()).then_some(text);
+        return (!text.contains('\r') && deceptive(&text).next().is_none()).then_some(text);
     }
     // In JSON, a raw CR is only white space, and all other such characters are in strings.
     text.retain(|character| character != '\r');
-    for (index, character) in Vec::from_iter(marks::marked(&text)).into_iter().rev() {
+    for (index, character) in Vec::from_iter(deceptive(&text)).into_iter().rev() {
         let escaped: String =
             character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect();
         text.replace_range(index..index + character.len_utf8(), &escaped);

@@ -5,11 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::de::IgnoredAny;
 
-use super::marks::marked;
 use crate::json_lines::write_value;
 use crate::message::{HeaderValue, Message};
 use crate::overview::{Count, Trend};
-use crate::text::{age, cut};
+use crate::text::{age, cut, deceptive};
 
 /// The limits for the shown part of a text, and of other bytes.
 const MAX_TEXT: usize = 32 << 10;
@@ -90,7 +89,7 @@ pub(super) fn start(text: &str, room: usize) -> String {
 
 /// Returns the start that has room for this many letters. A mark takes the room of its eight.
 fn fitting(text: &str, room: usize) -> &str {
-    let (mut marks, mut used) = (marked(cut(text, room * MAX_CHARACTER)).peekable(), 0);
+    let (mut marks, mut used) = (deceptive(cut(text, room * MAX_CHARACTER)).peekable(), 0);
     let end = text.char_indices().find(|&(index, _)| {
         used += if marks.next_if(|(place, _)| *place == index).is_some() { 8 } else { 1 };
         used > room

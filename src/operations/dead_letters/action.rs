@@ -1,7 +1,7 @@
 //! The things that a run can do with a received dead letter.
 
 use super::{DeadLetters, Location};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, Delivery, MessageSource};
 
@@ -53,10 +53,10 @@ impl DeadLetters {
             copy = edit.apply(copy.with_id_origin())?;
         }
         self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
-            ErrorKind::Unroutable => error.with_message(format!(
-                "dead letters cannot be redriven to \"{queue}\", because no queue has that name; if the \
-                 queue was deleted, create it with `create_queue`"
-            )),
+            ErrorKind::Unroutable => error.with_fix(
+                format!("dead letters cannot be redriven to \"{queue}\", because no queue has that name"),
+                Fix::CreateQueue,
+            ),
             _ => error,
         })
     }

@@ -12,7 +12,8 @@ pub(super) fn write(headers: &Headers) -> Map<String, Value> {
     headers.iter().map(|(name, value)| (name.to_owned(), write_value(value))).collect()
 }
 
-pub(crate) fn write_value(value: &HeaderValue) -> Value {
+/// Returns the JSON of a header.
+pub fn write_value(value: &HeaderValue) -> Value {
     match value {
         HeaderValue::Null => Value::Null,
         HeaderValue::Bool(value) => json!(value),
@@ -47,7 +48,7 @@ pub(super) fn read(table: Map<String, Value>) -> Result<Headers> {
     let read = |(name, value): (String, Value)| match read_value(value) {
         Some(value) => Ok((name, value)),
         None => Err(invalid(format!(
-            "the header {name:?} has an unknown type or an out-of-range value; see `windlass::json_lines` for the format"
+            "the header {name:?} has an unknown type or an out-of-range value; see `windlass publish --help` or `windlass::json_lines` for the format"
         ))),
     };
     table.into_iter().map(read).collect()

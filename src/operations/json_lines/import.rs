@@ -1,4 +1,4 @@
-//! Publishes the lines of a file.
+//! Publishes the lines of a file for `windlass publish`.
 
 use std::fmt;
 use std::future::pending;
@@ -113,8 +113,8 @@ impl Import {
     /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in
     /// a row. The error names its line. All good lines before it are published, and some later ones may be.
     ///
-    /// `Invalid` with the operation `read input` for UTF-16, and for JSON that spans several lines. No part of such JSON is
-    /// published. To publish none of the lines before it either, [`check`](Self::check) the input first.
+    /// `Invalid` with the operation `read input` for UTF-16, JSON that spans several lines, a single array, and the dump of
+    /// another command. No part of such JSON is published. To publish none of the lines before it either, [`check`](Self::check) the input first.
     pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
         self.pass_through(input, |messages| {
             self.broker.publish_stream(&self.queue, messages, usize::MAX, self.delay)
@@ -191,7 +191,9 @@ impl Import {
             match self.message(&line) {
                 Ok(message) => {
                     in_a_row = 0;
-                    if message.is_copy() && !std::mem::replace(&mut has_copies, true) {
+                    if !message.is_copy() {
+                        lines.refuse_list(&line).await?;
+                    } else if !std::mem::replace(&mut has_copies, true) {
                         self.broker.warn_of(self.broker.caveats(Copying::Import, &self.queue), &self.queue);
                     }
                     sender
@@ -214,7 +216,7 @@ impl Import {
         let (bytes, max) = (line.bytes, self.max_line_bytes);
         if bytes > max {
             return Err(invalid(format!(
-                "the line has {bytes} bytes, which exceeds the limit of {max}; shorten it, or raise `max_line_bytes`"
+                "the line has {bytes} bytes, which exceeds the limit of {max}; shorten it, or raise `--max-line-bytes`"
             )));
         }
         let add =
@@ -240,7 +242,7 @@ impl Import {
 fn advise_resuming(error: Error, number: u64) -> Error {
     let cause = error.message().map(|message| format!("{message}; ")).unwrap_or_default();
     error.with_message(format!(
-        "{cause}all earlier lines were published or skipped; to resume, set `Import::start_line` to {number} \
+        "{cause}all earlier lines were published or skipped; to resume, pass `--start-line {number}` \
          (this may duplicate a few messages)"
     ))
 }

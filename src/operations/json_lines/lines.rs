@@ -1,4 +1,4 @@
-//! Reads the lines of an input, and refuses JSON that spans several of them.
+//! Reads the lines of an input, and refuses JSON that does not have one message on each.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,6 +6,7 @@ use std::io;
 use serde::de::IgnoredAny;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
+use super::dumps;
 use crate::error::{Error, ErrorKind, Result};
 use crate::text::Charset;
 
@@ -30,13 +31,15 @@ pub(super) struct Lines<R> {
     input: R,
     max_bytes: usize,
     number: u64,
-    /// The lines that [`refuse_continued`](Self::refuse_continued) has looked at.
+    /// The number of lines so far that are not empty.
+    count: u64,
+    /// The lines that a check has looked at.
     ahead: VecDeque<Line>,
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
     pub(super) fn new(input: R, max_bytes: usize) -> Self {
-        Self { input, max_bytes, number: 0, ahead: VecDeque::new() }
+        Self { input, max_bytes, number: 0, count: 0, ahead: VecDeque::new() }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Line>> {
@@ -44,6 +47,19 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             Some(line) => Ok(Some(line)),
             None => self.read().await,
         }
+    }
+
+    /// Returns an error if this valid body is a dump of messages, or if it is an array and all of the input.
+    pub(super) async fn refuse_list(&mut self, line: &Line) -> Result<()> {
+        if let Some(text) = dumps::explain(line.text()) {
+            return Err(refusal(text, line.number));
+        }
+        if self.count > 1 || !line.text().starts_with(b"[") {
+            return Ok(());
+        }
+        let next = self.read().await?.ok_or_else(|| refusal(dumps::explain_array(), line.number))?;
+        self.ahead.push_back(next);
+        Ok(())
     }
 
     /// Returns an error if the next lines continue this invalid one. Some of them would pass for messages, such as `"rush"`.
@@ -72,9 +88,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             }
             let text = "a JSON value spans several lines; put each message on one line with `jq -c .` (for \
                 an array of messages, `jq -c '.[]'`)";
-            return Err(Error::new(ErrorKind::Invalid, OPERATION)
-                .with_message(text)
-                .with_context("line", first.number.to_string()));
+            return Err(refusal(text, first.number));
         }
         Ok(())
     }
@@ -96,18 +110,24 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             if let Some((charset, rest)) = Charset::marked(&raw) {
                 // The lines of UTF-16 do not end at a byte.
                 if charset != Charset::UTF_8 {
-                    return Err(Error::new(ErrorKind::Invalid, OPERATION)
-                        .with_message(format!("the input is {}; save it as UTF-8", charset.name()))
-                        .with_context("line", number.to_string()));
+                    return Err(refusal(
+                        format!("the input is {}; save it as UTF-8", charset.name()),
+                        number,
+                    ));
                 }
                 raw = rest.to_vec();
             }
             let line = Line { number, bytes, raw };
             if bytes > self.max_bytes || !line.text().is_empty() {
+                self.count += 1;
                 return Ok(Some(line));
             }
         }
     }
+}
+
+fn refusal(text: impl Into<String>, line: u64) -> Error {
+    Error::new(ErrorKind::Invalid, OPERATION).with_message(text).with_context("line", line.to_string())
 }
 
 fn parse(text: &[u8]) -> serde_json::Result<IgnoredAny> {

@@ -97,7 +97,7 @@ impl Content {
         const HIDDEN: &str = "delayed messages will not be deleted, because the user may not see the wait queues; to \
             delete them too, grant it the configure and read permissions on `<queue>.wait.*`";
         const OLDER: &str = "messages that windlass 0.1 has delayed will not be deleted, because only RabbitMQ's \
-            management API finds them; if there are any, use `Connector::management_api`";
+            management API finds them; if there are any, use `--admin-url` or `Connector::management_api`";
         let text = if self.lacks_wait_queues { HIDDEN } else { OLDER };
         (self.has_wait_queues && !self.has_report).then(|| text.to_owned())
     }

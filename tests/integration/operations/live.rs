@@ -400,10 +400,9 @@ async fn of_two_edits_in_place_only_one_wins_and_a_failed_one_keeps_the_dead_let
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mistyped_group_gets_a_remark() {
-    for (site, text) in [
-        (Site::redis().await, "existing groups: windlass"),
-        (Site::kafka().await, "set the `--group` option"),
-    ] {
+    for (site, text) in
+        [(Site::redis().await, "existing groups: windlass"), (Site::kafka().await, "set the `group` option")]
+    {
         site.fill("remarks", numbered(1)).await;
         let status = site.program.run("status remarks --group biling").await;
         status.expect(
