@@ -12,7 +12,6 @@ mod changes;
 mod checks;
 mod connection;
 mod driver;
-mod durability;
 mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
 use super::driver::{Access, PostgresDriver};
-use super::durability::DurabilityCheck;
 use super::head::Surveyor;
 use super::limits::Limits;
 use super::member::Watchers;
@@ -54,7 +53,6 @@ struct PostgresBackend {
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
     notifier: Arc<Notifier>,
-    durability: Arc<DurabilityCheck>,
     watchers: Arc<Watchers>,
     lease: Duration,
 }
@@ -68,6 +66,10 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let (limit, connections) =
         (options.endpoint.publish_timeout.unwrap_or(LIMIT), options.source_connections);
     let (retention, old_schema) = (options.endpoint.retention, options.endpoint.old_schema);
+    let publishing = match options.sets_synchronous_commit() {
+        true => Profile::new(limit),
+        false => Profile::new(limit).with_disk(),
+    };
     let server = Server::new(options);
     let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
     let open = || async {
@@ -80,12 +82,10 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     };
     server.dialer.start(open).await??;
     let notifier = Arc::new(Notifier::default());
-    let durability = Arc::new(DurabilityCheck::default());
     let publisher = Publisher {
         connection: Arc::clone(&connection),
-        profile: Profile::new(limit),
+        profile: publishing,
         notifier: Arc::clone(&notifier),
-        durability: Arc::clone(&durability),
         waiters: Arc::clone(&server.waiters),
     };
     Ok(Broker::new(PostgresBackend {
@@ -98,7 +98,6 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
-        durability,
         watchers: Watchers::new(&server, connections),
         server,
         lease,
@@ -120,7 +119,6 @@ impl PostgresBackend {
             lease: self.lease,
             bookmark: (access.dead_letters == queue).then(Bookmark::default),
             access,
-            durability: Arc::clone(&self.durability),
             surveyor: Surveyor::default(),
             empty_fetches: 0.into(),
             row_key: Mutex::default(),

@@ -16,7 +16,6 @@ use tokio_postgres::types::Type;
 use super::bookmark::{self, Bookmark};
 use super::checks::Checks;
 use super::connection::Connection;
-use super::durability::DurabilityCheck;
 use super::head::{Head, Surveyor};
 use super::keyed::{self, Promotion};
 use super::member::Member;
@@ -49,7 +48,6 @@ pub(super) struct PostgresDriver {
     pub(super) queue: String,
     pub(super) access: Access,
     pub(super) lease: Duration,
-    pub(super) durability: Arc<DurabilityCheck>,
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
@@ -429,9 +427,6 @@ impl Driver for PostgresDriver {
         let row_key = checks.check_access(&self.access, &mut findings).await?;
         *self.row_key() = row_key;
         self.trimmer.wake();
-        if look.is_first || self.durability.take_turn() {
-            self.durability.run(&connection).await;
-        }
         if !look.is_first {
             remove_expired_keys(&connection).await;
         }

@@ -87,7 +87,6 @@ impl OncePublisher {
         let (_, turn) = self.gate.pass(arrival, end, route, || self.connection.session()).await?;
         let published = turn.send(pin!(self.publish_until(end, request))).await?;
         if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
-            self.publisher.durability.run(&self.connection).await;
             remove_expired_keys(&self.connection).await;
         }
         Ok(published)

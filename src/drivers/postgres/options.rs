@@ -90,6 +90,12 @@ impl Options {
         Ok(options)
     }
 
+    /// Returns true if the program has chosen the durability of its commits, in the parameter `options`.
+    pub(super) fn sets_synchronous_commit(&self) -> bool {
+        let options = self.config.get_options().unwrap_or_default();
+        options.to_ascii_lowercase().replace('-', "_").contains("synchronous_commit=")
+    }
+
     fn refuse_unsupported(&self, parameters: &Parameters) -> Result<()> {
         let refuse = |name, fix| {
             Err(parameters.refuse(name, &format!("`{name}` is not supported; remove it, and {fix}")))

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join3;
+use futures::future::join;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::durability::DurabilityCheck;
 use super::message::properties;
 use super::notifier::Notifier;
 use super::queues::is_missing;
@@ -76,7 +75,6 @@ pub(super) struct Publisher {
     pub(super) connection: Arc<Connection>,
     pub(super) profile: Profile,
     pub(super) notifier: Arc<Notifier>,
-    pub(super) durability: Arc<DurabilityCheck>,
     /// The sources of this broker. Behind a pooler, they get no notifications.
     pub(super) waiters: Arc<Waiters>,
 }
@@ -106,15 +104,8 @@ impl Outlet for Publisher {
         ];
         let insert = Box::pin(session.run_frequent("publish", &self.profile, INSERT, &values));
         let ready = BTreeSet::from_iter(rows.iter().filter(|row| row.delay.is_zero()).map(|row| &*row.queue));
-        // Goes first, so the result of the insert never waits for a later reply.
-        let check = async {
-            if self.durability.take_turn() {
-                Box::pin(self.durability.run_in(session)).await;
-            }
-        };
         // The first poll of `insert` sends its commit, so the notification follows that without a round trip.
-        let ((), inserted, ()) =
-            join3(check, insert, async { self.notifier.announce(session, &ready) }).await;
+        let (inserted, ()) = join(insert, async { self.notifier.announce(session, &ready) }).await;
         inserted.map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
             _ => error,

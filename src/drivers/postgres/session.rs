@@ -82,6 +82,14 @@ impl Profile {
         self
     }
 
+    /// Waits for the disk, and for any synchronous standbys, although the server, the database or the role has turned that
+    /// off. Any other level stays.
+    pub(super) fn with_disk(mut self) -> Self {
+        self.begin += "; SELECT set_config('synchronous_commit', 'on', true) \
+                       WHERE current_setting('synchronous_commit') = 'off'";
+        self
+    }
+
     /// Commits without waiting for standbys or for the disk. A crash of the server can undo the transaction, unless a
     /// later one has waited.
     pub(super) fn without_disk(mut self) -> Self {

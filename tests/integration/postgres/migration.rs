@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 use windlass::ErrorKind;
 use windlass::postgres::SCHEMA;
 
-use crate::support::{Logs, log_to, receive, until, until_some};
+use crate::support::{Logs, log_to, until, until_some};
 use crate::{assert_fails, connect, connector, migrate, new_database, pgbouncer, released, upgrade};
 
 /// Creates the released schema and the queue `orders`.
@@ -228,22 +228,5 @@ async fn the_command_migrates_and_prints_the_versions() {
     for (url, expected) in [(&*url, json!(6)), ("memory:", json!(null))] {
         let printed: serde_json::Value = run(&["--url", url, "--json"]).await.1.parse().unwrap();
         assert_eq!(printed, json!({ "from": expected, "to": expected }));
-    }
-}
-
-#[tokio::test]
-async fn commits_that_do_not_wait_for_the_disk_cause_one_warning() {
-    let (_, url) = new_database("unsynced").await;
-    migrate(&url).await.batch_execute("ALTER DATABASE unsynced SET synchronous_commit = off").await.unwrap();
-    let logs = Logs::default();
-    let _logging = log_to(logs.clone());
-    for (parameters, warnings) in [("?options=-c%20synchronous_commit%3Don", 0), ("", 1)] {
-        let broker = windlass::open(&format!("{url}{parameters}")).await.unwrap();
-        broker.publish("orders", "a").await.unwrap();
-        assert_eq!(logs.count("`synchronous_commit` is off"), warnings, "{}", logs.text());
-        let source = broker.source("orders").await.unwrap();
-        source.ack(receive(&source).await.receipt).await.unwrap();
-        source.close().await.unwrap();
-        assert_eq!(logs.count("`synchronous_commit` is off"), warnings, "{}", logs.text());
     }
 }

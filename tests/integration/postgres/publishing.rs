@@ -6,6 +6,7 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_postgres::{AsyncMessage, Client, NoTls};
+use windlass::broker::Once;
 use windlass::{ErrorKind, Message};
 
 use crate::support::bounded;
@@ -125,4 +126,30 @@ async fn a_direct_connection_prepares_its_insert_and_recovers_if_the_server_forg
     let error = broker.publish("orders", "refused").await.unwrap_err();
     assert!(format!("{error:?}").contains("prepared statement"), "{error:?}");
     broker.publish("orders", "d").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_publish_waits_for_the_disk_unless_its_url_says_otherwise() {
+    let (_, url) = new_database("unsynced").await;
+    let client = migrate(&url).await;
+    let record = "CREATE TABLE levels (level text);
+        CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO public.levels VALUES (current_setting('synchronous_commit')); RETURN NULL;
+        END $$;
+        CREATE TRIGGER record AFTER INSERT ON windlass.messages FOR EACH ROW EXECUTE FUNCTION record()";
+    client.batch_execute(record).await.unwrap();
+    for (of_database, query, expected) in
+        [("off", "", "on"), ("local", "", "local"), ("on", "?options=-c%20synchronous_commit%3Doff", "off")]
+    {
+        let set = format!("ALTER DATABASE unsynced SET synchronous_commit = {of_database}");
+        client.batch_execute(&set).await.unwrap();
+        let broker = windlass::open(&format!("{url}{query}")).await.unwrap();
+        let _subscriber = broker.subscribe(expected).await.unwrap();
+        broker.publish("orders", "a").await.unwrap();
+        broker.publish_once("orders", "a", Once::new(expected, Duration::from_secs(60))).await.unwrap();
+        broker.broadcast(expected, "a").await.unwrap();
+        let rows = client.query("DELETE FROM levels RETURNING level", &[]).await.unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>(0))), [expected; 3]);
+        broker.close().await.unwrap();
+    }
 }
