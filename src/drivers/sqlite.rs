@@ -27,6 +27,7 @@ mod leases;
 mod lock_waits;
 mod message;
 mod migrations;
+mod mounts;
 mod options;
 mod polls;
 mod publisher;

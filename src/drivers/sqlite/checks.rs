@@ -9,9 +9,6 @@ use super::{LOG, clock, wal};
 use crate::engine::{Findings, Look};
 use crate::error::Escaped;
 
-/// The file systems on which the locks of SQLite do not reach other machines.
-const REMOTE: [&str; 8] = ["9p", "ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
-
 pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Look) -> Outcome<Findings> {
     let (Source { queue, dead_letters, .. }, mut findings) = (source, Findings::default());
     source.check_queue(transaction, look.operation)?;
@@ -43,38 +40,4 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
              `docs/brokers/sqlite.md`)",
         );
     }
-    // Only Linux has this list.
-    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    if let Some(risk) = risk_of_mount(&mounts, path) {
-        tracing::warn!(target: LOG, file = %Escaped(path.display()), "{}", Escaped(risk));
-    }
-}
-
-fn risk_of_mount(mounts: &str, path: &Path) -> Option<&'static str> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        Some((fields.next()?.replace("\\040", " "), fields.next()?))
-    });
-    let (place, kind) =
-        mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len())?;
-    if path == Path::new(&place) {
-        return Some(
-            "the latest messages will be lost when the container is removed, because the database file is mounted \
-             without its `-wal` file; mount the directory instead",
-        );
-    }
-    REMOTE.contains(&kind).then_some(
-        "the database file is on a network file system, where it can be corrupted if two machines open it; \
-         move it to a local disk",
-    )
-}
-
-#[test]
-fn a_remote_folder_and_a_single_mounted_file_are_risks() {
-    let mounts =
-        "/dev/vda / ext4 rw 0 0\nnas:/a /mnt/my\\040data nfs4 rw 0 0\n/dev/vdb /app/queue.db ext4 rw 0 0\n";
-    let risk = |path: &str| risk_of_mount(mounts, path.as_ref());
-    assert!(risk("/mnt/my data/queue.db").unwrap().contains("on a network"));
-    assert!(risk("/app/queue.db").unwrap().contains("mount the directory"));
-    assert_eq!(risk("/mnt/my database.db"), None);
 }

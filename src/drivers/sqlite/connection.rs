@@ -11,7 +11,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::options::{Mode, Options};
 use super::wal::{self, Wal};
-use super::{LOG, checks, schema};
+use super::{LOG, checks, mounts, schema};
 use crate::error::Escaped;
 
 /// An open database.
@@ -57,7 +57,8 @@ fn connect(path: &Path, flags: OpenFlags) -> Outcome<Connection> {
 }
 
 impl File {
-    pub(super) fn open(Options { path, mode, .. }: &Options, access: Access) -> Outcome<Self> {
+    pub(super) fn open(options: &Options, access: Access) -> Outcome<Self> {
+        let Options { path, mode, .. } = options;
         let may_create = match mode {
             Mode::Create | Mode::Memory => true,
             Mode::CreateLater => access == Access::Create,
@@ -72,6 +73,9 @@ impl File {
         }
         if path.is_dir() {
             return Err(Failure::IsFolder);
+        }
+        if !matches!(mode, Mode::Memory | Mode::ReadOnly) {
+            mounts::check(options)?;
         }
         let flags = match mode {
             Mode::ReadOnly => OpenFlags::SQLITE_OPEN_READ_ONLY,

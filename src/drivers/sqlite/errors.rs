@@ -32,6 +32,8 @@ pub(super) enum Failure {
     NoSchema,
     NewerSchema(u32),
     NoWal,
+    OnNetwork,
+    MountedAlone,
     NoRoom,
     Moved,
     Closed,
@@ -111,6 +113,17 @@ impl Failure {
             Self::NoWal => error(
                 ErrorKind::Unsupported,
                 "failed to switch the database to WAL mode; move the file to a local disk",
+            ),
+            Self::OnNetwork => error(
+                ErrorKind::Unsupported,
+                "the database file is on a network file system, where it is corrupted if two machines open it; \
+                 move it to a local disk, or add `single_host=true` to the URL if that can never happen, not \
+                 even during a deploy",
+            ),
+            Self::MountedAlone => error(
+                ErrorKind::Unsupported,
+                "the database file is mounted without its directory, so the latest messages, which are in the \
+                 `-wal` file, would be lost with the container; mount the directory instead",
             ),
             Self::NoRoom => error(
                 ErrorKind::Refused,

@@ -31,6 +31,8 @@ pub(crate) struct Options {
     /// Absolute, because the program may change its working directory.
     pub(super) path: PathBuf,
     pub(super) mode: Mode,
+    /// True if the program promises that only one machine at a time opens the file.
+    pub(super) is_single_host: bool,
     pub(super) lease: Duration,
     pub(super) publish_limit: Duration,
     pub(super) retention: Retention,
@@ -86,6 +88,11 @@ impl Options {
                  `mode=ro` for read-only access",
             ));
         }
+        let is_single_host = match url.take("single_host").as_deref() {
+            None | Some("false") => false,
+            Some("true") => true,
+            Some(_) => return Err(wrong_value("single_host", "`true` or `false`")),
+        };
         url.refuse_unknown("docs/brokers/sqlite.md")?;
         let path = match mode {
             Mode::Memory => ":memory:".into(),
@@ -107,6 +114,7 @@ impl Options {
         Ok(Self {
             path,
             mode,
+            is_single_host,
             lease,
             publish_limit: publish_timeout.unwrap_or(LOCK_LIMIT),
             retention,
@@ -150,6 +158,7 @@ mod tests {
             ("sqlite://queue.db?tls=true", "TLS settings; remove them"),
             ("sqlite://queue.db?immutable=1", "`mode=ro`"),
             ("sqlite://queue.db?vfs=unix-none", "`vfs` is unknown"),
+            ("sqlite://queue.db?single_host=maybe", "`true` or `false`"),
             ("sqlite://queue.db?lease_ms=999", "at least 1 s"),
             ("sqlite://shop?mode=memory&cache=shared", "use a file"),
         ] {
