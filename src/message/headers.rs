@@ -144,8 +144,18 @@ impl HeaderValue {
         str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), Self::from)
     }
 
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
-    pub(crate) fn as_bytes(&self) -> Option<&[u8]> {
+    /// Returns the bytes, if the value is binary or any kind of string.
+    ///
+    /// Use this for binary data. A broker that stores no types, such as Redis or Kafka, delivers it as `Text` whenever it
+    /// happens to be valid UTF-8.
+    ///
+    /// ```
+    /// use windlass::message::HeaderValue;
+    ///
+    /// assert_eq!(HeaderValue::from("\x08\x07").as_bytes(), Some(&[8, 7][..]));
+    /// assert_eq!(HeaderValue::Bytes(vec![8, 150, 1].into()).as_bytes(), Some(&[8, 150, 1][..]));
+    /// ```
+    pub fn as_bytes(&self) -> Option<&[u8]> {
         match self {
             Self::RawText(bytes) | Self::Bytes(bytes) => Some(bytes),
             value => value.as_str().map(str::as_bytes),

@@ -25,6 +25,7 @@ const LAYERS: [&[&str]; 7] = [
         "calls",
         "connecting",
         "contract",
+        "escaping",
         "exclusive",
         "fuzzing",
         "memo",

@@ -78,6 +78,21 @@ async fn values_of_any_type_arrive_also_from_a_database_in_utf_16() {
 }
 
 #[tokio::test]
+async fn text_that_is_not_utf_8_loses_no_byte() {
+    let (file, broker) = set_up().await;
+    file.execute(
+        r#"INSERT INTO windlass_messages (queue, body, id, properties, due_at) VALUES
+        ('orders', 'a', 'bad', '{"correlation_id": "caf' || CAST(x'e9' AS TEXT) || '"}', 0),
+        ('orders', 'a', x'61fe', NULL, 0), ('orders', 'a', x'61ff', NULL, 0)"#,
+    );
+    let source = broker.source("orders").await.unwrap();
+    for id in [r"a\xfe", r"a\xff"] {
+        assert_eq!(receive(&source).await.message.id(), id);
+    }
+    until("the bad one is dead-lettered", async || ids(&broker, "orders.dlq").await == ["bad"]).await;
+}
+
+#[tokio::test]
 async fn a_kind_outside_the_headers_is_dead_lettered_and_logged() {
     let logs = Logs::default();
     let _guard = log_to(logs.clone());

@@ -15,6 +15,7 @@ use super::queue::Queue;
 use super::retries::{custom_strategy, number, rule};
 use super::unicode;
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::escaping::text;
 use crate::engine::json;
 use crate::message::{HeaderValue, Message};
 use crate::source::{Cause, DeadLetter};
@@ -65,10 +66,6 @@ fn parse<T: FromStr>(field: &Field) -> Option<T> {
 
 fn parse_json(field: &Field) -> Value {
     field.as_ref().and_then(|text| unicode::parse(text).ok()).unwrap_or_default()
-}
-
-pub(super) fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 impl FromRedisValue for Stored {

@@ -2,11 +2,12 @@
 
 use std::time::SystemTime;
 
-use super::message::{Stored, text};
+use super::message::Stored;
 use super::queue::Queue;
 use super::schedule::next_run;
 use super::scripts;
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::escaping::text;
 use crate::error::{Error, ErrorKind, Result};
 
 const ADVICE: &str = "replace the scheduler using `upsertJobScheduler` and a cron pattern, or consume this \

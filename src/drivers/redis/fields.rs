@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::message::{Fields, OWN_FIELDS, as_object, text};
+use super::message::{Fields, OWN_FIELDS, as_json, as_object};
+use crate::drivers::escaping::text;
 #[cfg(feature = "json")]
 use crate::message::HeaderValue;
 use crate::message::{Headers, Message};
@@ -106,7 +107,6 @@ impl Foreign {
             let name = if has_place { name.clone() } else { format!("{DISPLACED}{index}").into() };
             stored.push((name, value.clone()));
         }
-        let as_json = |name: &[u8]| str::from_utf8(name).map_or_else(|_| Value::from(name), Value::from);
         let names = Value::from_iter(self.fields.iter().map(|(name, _)| as_json(name)));
         stored.push((if self.is_whole { NAMES } else { EXTRA_NAMES }.into(), names.to_string().into()));
         stored

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use rmp::decode::{read_array_len, read_str_len};
 use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str_len};
+use serde_json::Value;
 
 use super::fields::{Foreign, is_bookkeeping};
 use crate::broker::Copying;
+use crate::drivers::escaping::text;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::{HeaderValue, Message};
@@ -128,13 +130,15 @@ fn find_body(message: Message, place: &Body) -> Message {
 }
 
 /// Returns the body for [`Body::AllFields`].
+///
+/// A value that is not UTF-8 becomes an array of numbers, because serde reads bytes from both that and a string.
 pub(super) fn as_object<'a>(fields: impl Iterator<Item = (String, &'a [u8])>) -> String {
-    let object: BTreeMap<_, _> = fields.map(|(name, value)| (name, text(value))).collect();
-    serde_json::Value::from_iter(object).to_string()
+    let object: BTreeMap<_, _> = fields.map(|(name, value)| (name, as_json(value))).collect();
+    Value::from_iter(object).to_string()
 }
 
-pub(super) fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+pub(super) fn as_json(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from)
 }
 
 /// Returns all [`OWN_FIELDS`] of a message that was received before, and the fields of its producer.

@@ -23,6 +23,7 @@ use super::queue::Queue;
 use super::token::Token;
 use super::{LOG, direct, keyed, scripts};
 use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::escaping;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::listener::Listener;
 use crate::engine::Fetch;
@@ -279,7 +280,7 @@ impl Receiver {
         let Queue { name, body, .. } = &self.queue;
         if message::lacks_body(&fields, body) {
             self.missing_body.call_once(|| {
-                let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| message::text(name)).collect();
+                let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| escaping::text(name)).collect();
                 tracing::warn!(
                     target: LOG, queue = name, ?fields,
                     "a message's body is empty, because its stream entry has no body field; set \

@@ -14,6 +14,7 @@ use super::jobs::Access;
 use super::transaction::Transaction;
 use super::{migrations, queues};
 use crate::broker::{KeyCounts, RetryingKey};
+use crate::drivers::escaping;
 use crate::error::Result;
 use crate::queue::{dead_letter_queue, taken};
 
@@ -154,7 +155,7 @@ pub(super) fn count(transaction: &Transaction<'_>, queue: &str) -> Outcome<Optio
     let sizes = sizes.query_map((queue, KeyCounts::BUSIEST), |row| {
         let key = row.get_ref(0)?.as_bytes()?;
         let size: i64 = row.get(1)?;
-        Ok((String::from_utf8_lossy(key).into_owned(), size.unsigned_abs()))
+        Ok((escaping::text(key), size.unsigned_abs()))
     })?;
     let busiest = sizes.collect::<rusqlite::Result<_>>()?;
     let oldest =
@@ -165,7 +166,7 @@ pub(super) fn count(transaction: &Transaction<'_>, queue: &str) -> Outcome<Optio
 
 fn retrying(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<RetryingKey>> {
     let found = transaction.prepare(RETRYING)?.query_row((queue, transaction.now, PARKING), |row| {
-        let key = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned();
+        let key = escaping::text(row.get_ref(0)?.as_bytes()?);
         Ok(RetryingKey { key, wait: Duration::from_millis(transaction.now.abs_diff(row.get(1)?)) })
     });
     Ok(found.optional()?)

@@ -9,6 +9,7 @@ use rusqlite::types::ValueRef;
 
 use super::errors::Outcome;
 use super::keyed::PARKING;
+use crate::drivers::escaping;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::Message;
@@ -100,7 +101,7 @@ impl Stored {
     /// Accepts values of any type, because SQLite does, and one odd row must not stop its queue.
     pub(super) fn read(row: &Row<'_>) -> Outcome<Self> {
         let count = |column| row.get::<_, u32>(column).unwrap_or_default();
-        let text = |column| row.get_ref(column).map(|value| bytes(value).map(lossy));
+        let text = |column| row.get_ref(column).map(|value| bytes(value).as_deref().map(escaping::text));
         Ok(Self {
             number: row.get(0)?,
             due_at: row.get(1)?,
@@ -134,8 +135,4 @@ fn bytes(value: ValueRef<'_>) -> Option<Vec<u8>> {
         ValueRef::Real(number) => Some(format!("{number:?}").into()),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(bytes.to_vec()),
     }
-}
-
-fn lossy(bytes: Vec<u8>) -> String {
-    String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }

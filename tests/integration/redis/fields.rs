@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use windlass::ErrorKind;
 use windlass::dead_letters::DeadLetters;
-use windlass::message::Headers;
+use windlass::message::{HeaderValue, Headers};
 use windlass::source::{Body, Nack, SourceOptions};
 
-use crate::support::{Logs, log_to, receive};
+use crate::support::{Logs, log_to, receive, until};
 use crate::{ack_next, after, end_leases, fail_in_each_way, plain, with_queue};
 
 fn payload() -> SourceOptions {
@@ -46,6 +46,40 @@ async fn all_fields_are_a_json_object() {
     let (_server, _, broker) = after(&["XADD orders 1 body steel id 3 item lamp n 7"]).await;
     let message = fail_in_each_way(&broker, "orders", &all_fields()).await;
     assert_eq!(message.body(), r#"{"body":"steel","id":"3","item":"lamp","n":"7"}"#);
+}
+
+#[tokio::test]
+async fn all_fields_keep_their_bytes() {
+    // Two Protobuf messages, of which the second happens to be UTF-8.
+    let (large, small) = (&b"\x08\x96\x01"[..], &b"\x08\x07"[..]);
+    let (server, broker) = with_queue().await;
+    let mut add = redis::cmd("XADD");
+    add.arg("orders").arg(1).arg(("large", large)).arg(("small", small));
+    add.arg((b"n\xfe", "a")).arg((b"n\xff", "b"));
+    add.exec_async(&mut plain(&server).await).await.unwrap();
+    let message = fail_in_each_way(&broker, "orders", &all_fields()).await;
+    assert_eq!(message.body(), r#"{"large":[8,150,1],"n\\xfe":"a","n\\xff":"b","small":"\b\u0007"}"#);
+    let header = |name| message.headers().get(name).and_then(HeaderValue::as_bytes);
+    assert_eq!([header("large"), header("small")], [Some(large), Some(small)]);
+}
+
+#[tokio::test]
+async fn binary_ids_stay_distinct_and_binary_properties_are_dead_lettered() {
+    let (server, broker) = with_queue().await;
+    for (name, value) in
+        [("properties", &b"{\"correlation_id\": \"caf\xe9\"}"[..]), ("id", b"\x01\xfe"), ("id", b"\x01\xff")]
+    {
+        let add = redis::cmd("XADD").arg(&["orders", "*", "body", "lamp", name]).arg(value).take();
+        add.exec_async(&mut plain(&server).await).await.unwrap();
+    }
+    let source = broker.source("orders").await.unwrap();
+    for id in ["\x01\\xfe", "\x01\\xff"] {
+        assert_eq!(ack_next(&source).await.id(), id);
+    }
+    until("the first is dead-lettered", async || broker.stats("orders.dlq").await.unwrap().ready == 1).await;
+    let letter = broker.browse("orders.dlq", 1).await.unwrap().remove(0);
+    let kept = letter.headers().get("windlass-invalid-properties").and_then(HeaderValue::as_str);
+    assert_eq!(kept, Some(r#"{"correlation_id": "caf\xe9"}"#));
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::explain;
 use crate::broker::{Change, Key, KeyCounts, Part, RetryingKey, Survey, Visitor};
+use crate::drivers::escaping;
 use crate::drivers::redis_client::errors::optional;
 use crate::error::Result;
 use crate::redis::message::{self, Fields};
@@ -34,9 +35,9 @@ impl Queue {
         let Some((max_per_key, busiest, unattended, retrying)) = optional(counted)?.flatten() else {
             return Ok(survey);
         };
-        let busiest = busiest.iter().map(|(key, count)| (message::text(key), *count)).collect();
+        let busiest = busiest.iter().map(|(key, count)| (escaping::text(key), *count)).collect();
         let retrying = retrying.map(|(key, millis)| RetryingKey {
-            key: message::text(&key),
+            key: escaping::text(&key),
             wait: Duration::from_millis(millis),
         });
         let keys = Some(KeyCounts { max_per_key, busiest, oldest: survey.oldest_other, retrying });
