@@ -11,7 +11,7 @@ use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::{LOG, browse, checks, publisher, scripts};
+use super::{LOG, browse, publisher, scripts};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
     Survey, View, Visitor,
@@ -34,7 +34,6 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let servers = Servers::new(server, log_events!(LOG, "BullMQ"));
     let connection = Connection::new(&servers, "publish");
     let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::Expire).await?;
-    checks::check_server(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
     Ok(Broker::new(BullBackend {
         servers,

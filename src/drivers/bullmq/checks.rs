@@ -8,7 +8,7 @@ use super::schedule::Calendar;
 use super::schedulers::{OLD_FORMAT, cannot_continue, unsupported};
 use super::scripts;
 use crate::drivers::redis_client::errors::Reply;
-use crate::drivers::redis_client::startup::{Profile, RiskWatch};
+use crate::drivers::redis_client::startup::RiskWatch;
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
@@ -69,16 +69,6 @@ pub(super) async fn is_limited(queue: &Queue, operation: &'static str) -> Result
     let limits: [Option<Bytes>; 2] =
         queue.run(operation, cmd("HMGET").arg(&queue.meta).arg(&["max", "concurrency"])).await?;
     Ok(limits.iter().any(Option::is_some))
-}
-
-/// Checks the first server of a broker, which may only publish.
-pub(super) fn check_server(profile: &Profile) -> Result<()> {
-    if profile.may_evict_queues() {
-        let text = "the Redis eviction policy can delete jobs when memory is full; set \
-                    `maxmemory-policy noeviction`";
-        return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
-    }
-    Ok(())
 }
 
 /// Names the access rules that a source lacks. `failed` is the reply of `probe.lua`.

@@ -35,7 +35,7 @@ impl Reply {
         self.0.split(' ').any(|word| codes.contains(&word.trim_start_matches('-')))
     }
 
-    fn says(&self, texts: &[&str]) -> bool {
+    pub(crate) fn says(&self, texts: &[&str]) -> bool {
         texts.iter().any(|text| self.0.contains(text))
     }
 

@@ -3,7 +3,6 @@
 use std::mem::take;
 use std::time::Duration;
 
-use super::LOG;
 use crate::clock::LONGEST_WAIT;
 use crate::connection::{Credentials, Tls, Verify};
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -14,10 +13,18 @@ use crate::network::url::{Address, Host, INSECURE, Url, invalid, wrong_value};
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 /// Parameters that only tune other clients.
-const IGNORED: &str = "client_name clientName conn_max_idle_time conn_max_lifetime decode_responses dial_timeout \
-                       encoding family health_check_interval max_connections max_idle_conns max_retries \
-                       min_idle_conns pool_size pool_timeout protocol read_timeout retry_on_timeout \
-                       socket_connect_timeout socket_keepalive socket_timeout timeout write_timeout";
+const IGNORED: [&str; 3] = [
+    // redis-py and redis-rs.
+    "client_name decode_responses encoding encoding_errors health_check_interval max_connections protocol \
+     retry_on_error retry_on_timeout socket_connect_timeout socket_keepalive socket_timeout timeout",
+    // go-redis.
+    "conn_max_idle_time conn_max_lifetime dial_timeout idle_timeout max_active_conns max_conn_age max_idle_conns \
+     max_retries max_retry_backoff min_idle_conns min_retry_backoff pool_fifo pool_size pool_timeout read_timeout \
+     write_timeout",
+    // ioredis and Lettuce.
+    "clientName commandTimeout connectTimeout connectionName enableOfflineQueue enableReadyCheck family keepAlive \
+     lazyConnect maxRetriesPerRequest",
+];
 
 /// The advice for a wrong URL, which differs between the drivers.
 #[derive(Clone, Copy)]
@@ -40,8 +47,9 @@ pub(crate) struct Options {
     pub(crate) sentinel: Option<Sentinel>,
     pub(crate) database: u32,
     pub(crate) lease: Duration,
-    /// The number of replicas that must have a message before its publish is confirmed.
-    pub(crate) replicas: u16,
+    /// The number of replicas that must have a message before its publish is confirmed. Without it, one must if
+    /// the server has any.
+    pub(crate) replicas: Option<u16>,
 }
 
 pub(crate) struct Sentinel {
@@ -77,8 +85,9 @@ impl Options {
             return Err(invalid("TLS is not supported on a Unix socket; remove the TLS settings"));
         }
         let database = take_database(url, forms)?;
-        let replicas = url.take_as("wait_for_replicas", "a number of replicas")?.unwrap_or(0);
-        take_rest(url, forms);
+        let replicas = url.take_as("wait_for_replicas", "a number of replicas")?;
+        let has_pass = take_login(url);
+        url.parameters.retain(|(name, _)| !is_ignored(name));
         if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
             return Err(invalid(format!(
                 "an unknown URL parameter looks like a TLS setting, but TLS is not enabled; use `{}://`, or \
@@ -86,6 +95,15 @@ impl Options {
                 forms.encrypted
             )));
         }
+        if has_pass && !url.parameters.is_empty() {
+            // After a plain `&`, the rest of a password looks like a parameter, so this names none.
+            return Err(invalid(format!(
+                "a URL parameter is unknown; if the password contains `&`, write it as `%26`; see `{}` for the \
+                 valid names",
+                forms.page
+            )));
+        }
+        url.refuse_unknown(forms.page)?;
         Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease, replicas })
     }
 }
@@ -146,19 +164,17 @@ fn take_sentinel(url: &mut Url, forms: Forms) -> Result<Sentinel> {
 
 fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
     let parameter = url.take("db").or(url.take("database"));
-    // With the other schemes, existing queues are in the database of the path, whatever the parameter says.
+    // With the other schemes, clients disagree about the parameter, and existing queues are in the database of the path.
     let applies = url.scheme.ends_with("unix") || url.scheme.ends_with("sentinel");
     let database = match url.path.trim_matches('/') {
         "" => parameter.as_deref().filter(|_| applies).unwrap_or("0"),
         path => path,
     };
     if parameter.as_ref().is_some_and(|parameter| parameter != database) {
-        tracing::warn!(
-            target: LOG,
-            "ignoring the URL's `db` or `database` parameter, because only the path selects the database (0 \
-             by default); {}",
-            forms.plain
-        );
+        return Err(invalid(
+            "the `db` or `database` parameter differs from the path, which selects the database (0 by default); \
+             remove the parameter to keep using that database, or end the path with the number of another one",
+        ));
     }
     database.parse().map_err(|_| invalid(format!("the database is not a number; {}", forms.plain)))
 }
@@ -169,17 +185,15 @@ fn asks_for_encryption((name, value): &(String, String)) -> bool {
         && !matches!(&*value, "" | "0" | "false" | "none" | "disable")
 }
 
-/// Takes a login from the parameters, and logs a warning if an unknown one is left.
-fn take_rest(url: &mut Url, forms: Forms) {
+/// Takes a login from the parameters. Returns true if one of them was `pass`.
+fn take_login(url: &mut Url) -> bool {
     let pass = url.take("pass");
     let has_pass = pass.is_some();
     url.user = url.user.take().or(url.take("username")).or(url.take("user"));
     url.password = url.password.take().or(url.take("password")).or(pass);
-    url.parameters.retain(|(name, _)| !IGNORED.split(' ').any(|ignored| ignored == name));
-    if let Err(error) = url.refuse_unknown(forms.page) {
-        // After a plain `&`, the rest of a password looks like a parameter.
-        let reason = error.message().filter(|_| !has_pass);
-        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter in the URL; check its spelling, \
-            or remove it");
-    }
+    has_pass
+}
+
+fn is_ignored(name: &str) -> bool {
+    IGNORED.iter().flat_map(|names| names.split(' ')).any(|ignored| ignored == name)
 }

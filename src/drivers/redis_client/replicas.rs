@@ -1,59 +1,90 @@
 //! Waits until replicas have the messages that a connection has added.
+//!
+//! Unless the URL has a number, one replica must have a message while the server has any. Replicas come and go, as after a
+//! failover, so a socket asks for them again from time to time, and whenever none has answered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::cmd;
+use redis::{Cmd, FromRedisValue, InfoDict, cmd};
 
 use super::errors::{classify, is_denial, optional};
 use super::lua::milliseconds;
 use super::session::{LIMIT, Session};
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Error, ErrorKind, Result};
 
-/// A `WAIT`. Its result is the number of replicas that have all earlier writes of the socket.
-type Wait = Shared<BoxFuture<'static, Result<u16>>>;
+/// The time after which a socket asks again whether its server still has no replica.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A wait for all earlier writes of the socket.
+type Wait = Shared<BoxFuture<'static, Result<()>>>;
+
+/// The last news about the replicas of a server.
+#[derive(Clone, Copy)]
+enum Presence {
+    Online,
+    AbsentUntil(Instant),
+    /// The server refuses `INFO` or `WAIT`. Each further attempt would be an entry in its `ACL LOG`.
+    Hidden,
+}
+
+impl Presence {
+    fn of(info: Option<&InfoDict>) -> Self {
+        let Some(info) = info else { return Self::Hidden };
+        let mut replicas = (0..).map_while(|index| info.get::<String>(&format!("slave{index}")));
+        // A replica that is still loading its first copy cannot take over.
+        match replicas.any(|replica| replica.contains("state=online")) {
+            true => Self::Online,
+            false => Self::AbsentUntil(after(SystemClock.now(), INTERVAL)),
+        }
+    }
+}
 
 /// The waits of one socket.
 ///
 /// A `WAIT` blocks all later commands. So only one runs at a time, and the publishes that end meanwhile share the next.
 pub(super) struct Replicas {
-    redis: MultiplexedConnection,
+    server: Arc<Primary>,
     /// The latest wait, and true once it was sent.
     latest: Mutex<Option<(Wait, Arc<AtomicBool>)>>,
 }
 
 impl Replicas {
     pub(super) fn new(redis: MultiplexedConnection) -> Self {
-        Self { redis, latest: Mutex::default() }
+        let presence = Mutex::new(Presence::AbsentUntil(SystemClock.now()));
+        Self { server: Arc::new(Primary { redis, presence }), latest: Mutex::default() }
     }
 
-    /// Returns `Unconfirmed` unless `wanted` replicas get all answered writes within `limit`. Cancel safe.
-    pub(super) async fn confirm(&self, wanted: u16, limit: Duration) -> Result<()> {
-        let unconfirmed = || Error::new(ErrorKind::Unconfirmed, "publish");
-        match self.next(wanted, limit).await {
-            Ok(count) if count >= wanted => Ok(()),
-            Ok(count) => Err(unconfirmed().with_message(format!(
-                "the primary has the message, but only {count} of {wanted} replicas got it within {limit:?}; \
-                 check the replicas, or lower `wait_for_replicas`"
-            ))),
-            Err(error) => Err(unconfirmed().with_source(error)),
+    /// Takes a reply to `INFO`, or `None` if the server has refused that.
+    pub(super) fn note(&self, info: Option<&InfoDict>) {
+        *self.server.presence.lock() = Presence::of(info);
+    }
+
+    /// Returns `Unconfirmed` unless the `wanted` replicas get all answered writes within `limit`. Cancel safe.
+    pub(super) async fn confirm(&self, wanted: Option<u16>, limit: Duration) -> Result<()> {
+        if !wanted.map_or_else(|| self.server.may_have_replica(), |count| count > 0) {
+            return Ok(());
         }
+        self.next(wanted, limit).await.map_err(|error| match error.kind() {
+            ErrorKind::Unconfirmed => error,
+            _ => Error::new(ErrorKind::Unconfirmed, "publish").with_source(error),
+        })
     }
 
     /// Returns a wait that has not been sent yet.
-    fn next(&self, wanted: u16, limit: Duration) -> Wait {
+    fn next(&self, wanted: Option<u16>, limit: Duration) -> Wait {
         let mut latest = self.latest.lock();
         let previous = match latest.as_ref() {
             Some((wait, is_sent)) if !is_sent.load(Ordering::SeqCst) => return wait.clone(),
             sent => sent.map(|(wait, _)| wait.clone()),
         };
-        let (mut redis, is_sent) = (self.redis.clone(), Arc::new(AtomicBool::new(false)));
+        let (server, is_sent) = (Arc::clone(&self.server), Arc::new(AtomicBool::new(false)));
         let sending = Arc::clone(&is_sent);
         let wait = async move {
             if let Some(previous) = previous {
@@ -61,15 +92,80 @@ impl Replicas {
                 let _ = previous.await;
             }
             sending.store(true, Ordering::SeqCst);
-            let command = cmd("WAIT").arg(wanted).arg(milliseconds(limit)).take();
-            let reply = within(&SystemClock, limit + LIMIT, command.query_async::<u16>(&mut redis)).await;
-            reply
-                .ok_or_else(|| Error::new(ErrorKind::Timeout, "wait"))?
-                .map_err(|error| classify("wait", error))
+            match wanted {
+                Some(count) => server.wait_for(count, limit).await,
+                None => server.wait_for_any(limit).await,
+            }
         };
         let wait = wait.boxed().shared();
         *latest = Some((wait.clone(), is_sent));
         wait
+    }
+}
+
+/// The server at the other end of the socket.
+struct Primary {
+    redis: MultiplexedConnection,
+    presence: Mutex<Presence>,
+}
+
+impl Primary {
+    fn presence(&self) -> Presence {
+        *self.presence.lock()
+    }
+
+    fn may_have_replica(&self) -> bool {
+        match self.presence() {
+            Presence::Online => true,
+            Presence::AbsentUntil(end) => end <= SystemClock.now(),
+            Presence::Hidden => false,
+        }
+    }
+
+    async fn wait_for(&self, wanted: u16, limit: Duration) -> Result<()> {
+        let count: u16 = self.ask(cmd("WAIT").arg(wanted).arg(milliseconds(limit)), limit + LIMIT).await?;
+        if count >= wanted {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Unconfirmed, "publish").with_message(format!(
+            "the primary has the message, but only {count} of {wanted} replicas got it within {limit:?}; check \
+             the replicas, or set `wait_for_replicas={count}`"
+        )))
+    }
+
+    /// Waits for one replica, unless the server has none or does not allow that.
+    async fn wait_for_any(&self, limit: Duration) -> Result<()> {
+        let is_known = matches!(self.presence(), Presence::Online);
+        if !(is_known || self.may_have_replica() && self.find_replica().await?) {
+            return Ok(());
+        }
+        match self.wait_for(1, limit).await {
+            Err(error) if is_denial(&error) => *self.presence.lock() = Presence::Hidden,
+            Err(error) if error.kind() == ErrorKind::Unconfirmed && !self.find_replica().await? => {}
+            waited => waited?,
+        }
+        Ok(())
+    }
+
+    /// Returns true if a replica is online now.
+    async fn find_replica(&self) -> Result<bool> {
+        let info = match self.ask::<InfoDict>(cmd("INFO").arg("replication"), LIMIT).await {
+            Err(error) if is_denial(&error) => None,
+            info => Some(info?),
+        };
+        // A former primary has no replicas either, and is about to drop the writes that it was alone with.
+        if info.as_ref().is_some_and(|info| info.get::<String>("role").as_deref() == Some("slave")) {
+            let text = "the server has become a replica, so the new primary may lack the message";
+            return Err(Error::new(ErrorKind::Unconfirmed, "publish").with_message(text));
+        }
+        let presence = Presence::of(info.as_ref());
+        *self.presence.lock() = presence;
+        Ok(matches!(presence, Presence::Online))
+    }
+
+    async fn ask<T: FromRedisValue>(&self, command: &Cmd, limit: Duration) -> Result<T> {
+        let reply = within(&SystemClock, limit, command.query_async(&mut self.redis.clone())).await;
+        reply.ok_or_else(|| Error::new(ErrorKind::Timeout, "wait"))?.map_err(|error| classify("wait", error))
     }
 }
 

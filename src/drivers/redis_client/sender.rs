@@ -142,13 +142,9 @@ impl Sender {
         drop(turn);
         let (entry, link) = entry?;
         let entry = entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
-        match connection.servers.options.replicas {
-            0 => Ok(entry),
-            // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
-            wanted => {
-                link.session.replicas.confirm(wanted, (self.limit / 4).min(LIMIT / 2)).await.map(|()| entry)
-            }
-        }
+        // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
+        let limit = (self.limit / 4).min(LIMIT / 2);
+        link.session.replicas.confirm(connection.servers.options.replicas, limit).await.map(|()| entry)
     }
 }
 

@@ -12,7 +12,7 @@ use super::errors::{Reply, optional};
 use super::replicas::check_wait;
 use super::servers::{Servers, greeting};
 use crate::engine::Findings;
-use crate::error::{Error, Escaped, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::url::invalid;
 
 /// The way in which a driver stores its leases.
@@ -36,7 +36,8 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
-    /// Connects, and tries again until the time for the startup is over. Logs a warning for each risky setting.
+    /// Connects, and tries again until the time for the startup is over. Refuses a server that cannot keep a queue, and
+    /// logs a warning for each other risky setting.
     ///
     /// Later calls of `scripts` send only a digest, if the user may do that.
     pub(crate) async fn read(
@@ -46,15 +47,13 @@ impl Profile {
         locks: Locks,
     ) -> Result<Self> {
         let (in_cluster, info) = servers.dialer.start(|| inspect(servers, connection, scripts)).await?;
-        let profile = Self { in_cluster, info, locks };
-        profile.warn_of_risks();
-        Ok(profile)
-    }
-
-    /// Returns true if the server has a limit for its memory, and deletes any key at that limit.
-    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
-    pub(crate) fn may_evict_queues(&self) -> bool {
-        self.info.as_ref().is_some_and(|info| has_memory_limit(info) && evicts(info, "allkeys"))
+        if let Some(info) = &info {
+            check_server(info)?;
+            for (_, text) in risks(info, locks) {
+                tracing::warn!(target: LOG, "{}", Escaped(&text));
+            }
+        }
+        Ok(Self { in_cluster, info, locks })
     }
 
     /// Returns a watch for the risky settings that appear from now on.
@@ -68,33 +67,30 @@ impl Profile {
     pub(crate) fn watch_exclusive(&self) -> RiskWatch {
         RiskWatch { locks: Locks::ExclusiveQueue, ..self.watch() }
     }
+}
 
-    fn warn_of_risks(&self) {
-        let Some(info) = &self.info else { return };
-        for (_, text) in risks(info, self.locks) {
-            tracing::warn!(target: LOG, "{}", Escaped(&text));
-        }
-        let version: String = info.get("redis_version").unwrap_or_default();
-        if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
-            tracing::warn!(
-                target: LOG, version,
-                "this server is too old to support the stream commands that windlass needs; use Redis \
-                 6.2 or later"
-            );
-        }
+const EVICTION: &str = "Redis can evict whole queues, because it has a memory limit and an `allkeys` eviction policy; \
+                        set `maxmemory-policy noeviction`, or use a server that is not a cache";
+
+fn check_server(info: &InfoDict) -> Result<()> {
+    let version: String = info.get("redis_version").unwrap_or_default();
+    if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
+        let text = format!("Redis {version} lacks the commands that windlass needs; use Redis 6.2 or later");
+        return Err(Error::new(ErrorKind::Unsupported, "connect").with_message(text));
     }
+    if evicts(info, "allkeys") {
+        return Err(Error::new(ErrorKind::Refused, "connect").with_message(EVICTION).with_transient(false));
+    }
+    Ok(())
 }
 
 /// The subject and the text of a warning about a setting.
 type Risk = (&'static str, &'static str);
 
-fn has_memory_limit(info: &InfoDict) -> bool {
-    info.get::<String>("maxmemory").as_deref() != Some("0")
-}
-
-/// `keys` is the first word of a policy.
+/// `keys` is the first word of a policy. Some hosts do not report their memory limit.
 fn evicts(info: &InfoDict, keys: &str) -> bool {
-    info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
+    info.get::<String>("maxmemory").as_deref() != Some("0")
+        && info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
 }
 
 fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
@@ -106,18 +102,16 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
              see `docs/brokers/redis.md`)";
         risks.push(("persistence", text));
     }
+    // If this appears after the startup, consumers go on, because each message that they handle is safe.
     if evicts(info, "allkeys") {
-        risks.push((
-            "eviction",
-            "Redis may evict whole queues when it runs out of memory; set `maxmemory-policy noeviction`",
-        ));
+        risks.push(("eviction", EVICTION));
     }
-    if locks == Locks::Expire && has_memory_limit(info) && evicts(info, "volatile") {
+    if locks == Locks::Expire && evicts(info, "volatile") {
         let text = "Redis may evict job locks when it runs out of memory, so jobs can run twice; set \
                     `maxmemory-policy noeviction`";
         risks.push(("eviction of locks", text));
     }
-    if locks == Locks::ExclusiveQueue && has_memory_limit(info) && evicts(info, "volatile") {
+    if locks == Locks::ExclusiveQueue && evicts(info, "volatile") {
         let text = "Redis may evict exclusive queues (from `subscribe` or `claim`) when it runs out of \
                     memory; set `maxmemory-policy noeviction`";
         risks.push(("eviction of exclusive queues", text));
@@ -184,10 +178,24 @@ async fn inspect(
         servers.in_cluster.store(true, Ordering::Relaxed);
         servers.learn(&nodes, &session.host);
     }
-    if servers.options.replicas > 0 {
+    if let Some(1..) = servers.options.replicas {
         check_wait(session).await?;
     }
+    session.replicas.note(info.as_ref());
     servers.argument_limit.read("connect", &link).await?;
     servers.digests.get_or_init(|| digests);
     Ok((mode == "cluster", info))
+}
+
+#[test]
+fn an_old_server_and_one_that_evicts_queues_are_refused() {
+    for (info, refusal) in [
+        ("redis_version:6.0.20", Some(ErrorKind::Unsupported)),
+        ("redis_version:6.2.0", None),
+        ("maxmemory_policy:allkeys-lfu", Some(ErrorKind::Refused)),
+        ("maxmemory:0\nmaxmemory_policy:allkeys-lfu", None),
+        ("maxmemory:1000\nmaxmemory_policy:volatile-ttl", None),
+    ] {
+        assert_eq!(check_server(&InfoDict::new(info)).err().map(|error| error.kind()), refusal, "{info}");
+    }
 }

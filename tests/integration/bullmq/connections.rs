@@ -50,6 +50,16 @@ async fn a_wrong_url_is_refused_with_the_fix() {
 }
 
 #[tokio::test]
+async fn a_misspelled_parameter_is_refused() {
+    let server = start(&[]).await;
+    for (name, value) in [("tsl", "true"), ("wait_for_replica", "1")] {
+        let error = windlass::open(&format!("{}?{name}={value}", url(&server))).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert!(error.to_string().contains(&format!("`{name}` is unknown")), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_server_that_evicts_jobs_is_refused() {
     let server = start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).await;
     let error = windlass::open(&url(&server)).await.unwrap_err();

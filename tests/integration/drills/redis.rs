@@ -103,7 +103,7 @@ async fn until_shows(server: &Server, command: &str, text: &str) {
 impl Driver {
     pub(crate) fn url(self, login: &str, servers: &[&Server]) -> String {
         let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
-        format!("{}://{login}{}?{LEASE}{}", self.scheme, hosts.join(","), self.parameters)
+        format!("{}://{login}{}?{LEASE}&wait_for_replicas=0{}", self.scheme, hosts.join(","), self.parameters)
     }
 
     async fn alone(self, event: impl AsyncFnOnce(&Server, &str) -> String) -> String {

@@ -63,9 +63,10 @@ async fn a_server_that_may_lose_messages_causes_one_warning() {
     for (options, expected) in [
         (&[][..], 0),
         (&["--appendonly", "no"], 1),
-        (&["--maxmemory-policy", "allkeys-lru"], 1),
+        // Without a memory limit, nothing is evicted.
+        (&["--maxmemory-policy", "allkeys-lru"], 0),
         // Only keys with a time to live.
-        (&["--maxmemory-policy", "volatile-lru"], 0),
+        (&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"], 0),
     ] {
         let server = start(options).await;
         let logs = Logs::default();
@@ -78,34 +79,52 @@ async fn a_server_that_may_lose_messages_causes_one_warning() {
 }
 
 #[tokio::test]
+async fn a_server_that_evicts_queues_is_refused() {
+    let server = start(&["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru"]).await;
+    let error = windlass::open(&url(&server)).await.unwrap_err();
+    assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, false));
+    assert!(error.to_string().contains("`maxmemory-policy noeviction`"), "{error}");
+    run::<()>(&plain(&server).await, "CONFIG SET maxmemory-policy noeviction").await;
+    assert_works(&windlass::open(&url(&server)).await.unwrap(), "orders").await;
+}
+
+#[tokio::test]
 async fn urls_of_hosts_and_other_clients_reach_their_database() {
     let (server, redis, _) = after(&["ACL SETUSER worker on >secret ~* +@all", "SELECT 2"]).await;
-    for (url, warnings) in [
-        (" REDIS://HOST/2\n", 0),
-        ("valkey://HOST/2/", 0),
-        ("redis://:unneeded@HOST/2", 0),
-        ("redis://HOST/2?db=2&protocol=resp3&username=worker&password=secret", 0),
-        ("redis://HOST/2?family=0&socket_timeout=5&ssl=False&ssl_cert_reqs=none#insecure", 0),
-        ("redis://HOST/2?colour=red", 1),
+    for url in [
+        " REDIS://HOST/2\n",
+        "valkey://HOST/2/",
+        "redis://:unneeded@HOST/2",
+        "redis://HOST/2?db=2&protocol=resp3&username=worker&password=secret",
+        "redis://HOST/2?family=0&socket_timeout=5&ssl=False&ssl_cert_reqs=none#insecure",
+        "redis://HOST/2?maxRetriesPerRequest=3&pool_size=5",
     ] {
         let logs = Logs::default();
         let _guard = log_to(logs.clone());
         let broker = windlass::open(&url.replace("HOST", &format!("127.0.0.1:{}", server.port()))).await;
         broker.unwrap().create_queue("orders").await.unwrap();
         assert_eq!(run::<u32>(&redis, "DEL orders").await, 1, "{url}");
-        assert_eq!(logs.text().matches("WARN").count(), warnings, "{url}");
+        assert_eq!(logs.count("WARN"), 0, "{url}");
     }
 }
 
 #[tokio::test]
-async fn a_database_in_a_parameter_causes_a_warning_and_hides_no_stored_message() {
-    let (server, _, _) = after(&["XADD orders * body lamp"]).await;
-    for query in ["db=2", "database=shop"] {
-        let logs = Logs::default();
-        let _guard = log_to(logs.clone());
-        let broker = windlass::open(&format!("{}?{query}", url(&server))).await.unwrap();
-        assert_eq!(broker.stats("orders").await.unwrap().ready, 1);
-        assert_eq!(logs.text().matches("host:6379/0").count(), 1, "{}", logs.text());
+async fn a_parameter_that_would_be_ignored_is_refused() {
+    let server = start(&[]).await;
+    for (query, fix) in [
+        ("tsl=true", "`tsl` is unknown"),
+        ("wait_for_replica=1", "`wait_for_replica` is unknown"),
+        ("sslmode=require", "`rediss://`"),
+        ("db=2", "remove the parameter"),
+        ("database=shop", "remove the parameter"),
+        ("pass=top&secret", "%26"),
+        ("password=top&secret", "%26"),
+    ] {
+        let url = format!("{}?{query}", url(&server));
+        let error = windlass::open(&url).await.unwrap_err();
+        let text = format!("{error} {error:?}");
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{url}");
+        assert!(text.contains(fix) && !text.contains("secret"), "{url}: {text}");
     }
 }
 
@@ -165,13 +184,4 @@ async fn a_changed_password_is_used_after_a_lost_connection() {
         assert!(run::<u32>(&redis, "CLIENT KILL USER worker").await > 0);
         until("the message arrives", async || source.receive().await.is_ok()).await;
     }
-}
-
-#[tokio::test]
-async fn an_unknown_demand_for_encryption_is_refused() {
-    let server = start(&[]).await;
-    let open =
-        async |mode| windlass::open(&format!("redis://127.0.0.1:{}?sslmode={mode}", server.port())).await;
-    assert!(open("require").await.unwrap_err().to_string().contains("rediss://"));
-    open("disable").await.unwrap();
 }
