@@ -1,7 +1,7 @@
 //! A queue as one group sees it: runs its scripts, and creates and deletes it.
 //!
-//! If Redis loses its data, a stream that `XADD` creates counts as another program's, unless `create_queue` runs first, or a
-//! running source had the only group of a queue from `create_queue`.
+//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception is a
+//! stream that reappears after a loss of data, if a running source had the only group of that queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,16 +130,25 @@ impl Queue {
         Ok(())
     }
 
-    /// Creates both groups for a user who may not look at an existing stream.
+    /// Creates both streams for a user who may not look at existing ones.
     async fn create_unchecked(&self) -> Result<()> {
-        for key in [&self.dead_letters, &self.stream.key] {
-            let create = ["CREATE", key, DEFAULT_GROUP, "0", "MKSTREAM"];
-            match self.run("create queue", cmd("XGROUP").arg(&create)).await {
-                Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["BUSYGROUP"])) => {}
-                created => created?,
-            }
+        self.create_group(&self.dead_letters, &["0", "MKSTREAM"]).await?;
+        // No group can start at this id. The server says so only after it has found the stream.
+        match self.create_group(&self.stream.key, &["invalid"]).await {
+            // The group would mark this stream as ours, so that is left to the first source.
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.says(&["Invalid stream ID"])) => Ok(()),
+            Err(error) if Reply::of(&error).is_none() => Err(error),
+            _ => self.create_group(&self.stream.key, &["0", "MKSTREAM"]).await,
         }
-        Ok(())
+    }
+
+    /// Creates the default group, unless it exists.
+    async fn create_group(&self, key: &str, arguments: &[&str]) -> Result<()> {
+        let create = cmd("XGROUP").arg(&["CREATE", key, DEFAULT_GROUP]).arg(arguments).take();
+        match self.run("create queue", &create).await {
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["BUSYGROUP"])) => Ok(()),
+            created => created,
+        }
     }
 
     pub(super) fn warn_of_growth(&self) {
@@ -152,9 +161,24 @@ impl Queue {
         );
     }
 
+    /// Returns an error if the stream keeps its entries for other programs.
+    async fn check_deletion(&self) -> Result<()> {
+        match self.run::<(bool, bool)>("delete queue", &self.short_script(&scripts::OWNER, &[])).await {
+            Ok((false, _)) => Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(format!(
+                "other applications may read the stream {:?}, so windlass will not delete it; to allow that, \
+                 run `SET {} yes`",
+                self.stream.key,
+                self.stream.trim()
+            ))),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) async fn delete(&self) -> Result<()> {
+        self.check_deletion().await?;
         let groups = match self.groups("delete queue").await {
-            Err(error) if error.kind() == ErrorKind::NotFound || is_denial(&error) => Vec::new(),
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             groups => groups?,
         };
         let (stream, mut unlink) = (&self.stream, cmd("UNLINK"));

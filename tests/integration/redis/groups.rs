@@ -46,39 +46,6 @@ async fn another_group_reads_each_entry_once() {
 }
 
 #[tokio::test]
-async fn the_stream_of_another_program_keeps_its_entries_until_it_is_handed_over() {
-    for (creates, add) in [(false, "XADD orders * body lamp"), (true, "XADD orders * item lamp")] {
-        let (_server, redis, broker) = after(&[add]).await;
-        let (before, logs) = (run::<Value>(&redis, "XREAD STREAMS orders 0").await, Logs::default());
-        let _guard = log_to(logs.clone());
-        if creates {
-            broker.create_queue("orders").await.unwrap();
-        }
-        fail_in_each_way(&broker, "orders", &SourceOptions::default()).await;
-        assert_eq!(run::<Value>(&redis, "XREAD STREAMS orders 0").await, before);
-        assert_eq!(logs.count("`SET {orders}.trim yes`"), 1, "{}", logs.text());
-
-        run::<()>(&redis, "SET {orders}.trim yes").await;
-        let source = broker.source("orders").await.unwrap();
-        tokio::select! {
-            () = until("the stream is empty", async || run::<u32>(&redis, "XLEN orders").await == 0) => {}
-            delivery = source.receive() => panic!("{delivery:?}"),
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_queue_whose_publisher_starts_first_does_not_grow_unless_it_has_other_readers() {
-    for (command, kept) in [("PING", 0), ("XGROUP CREATE orders audit $", 1), ("SET {orders}.trim no", 1)] {
-        let (_server, redis, broker) = after(&["XADD orders * tenant acme body lamp", command]).await;
-        broker.create_queue("orders").await.unwrap();
-        run::<()>(&redis, "XPENDING orders windlass").await;
-        ack_next(&broker.source("orders").await.unwrap()).await;
-        assert_eq!(run::<u32>(&redis, "XLEN orders").await, kept, "{command}");
-    }
-}
-
-#[tokio::test]
 async fn retries_arrive_after_their_group_was_destroyed() {
     let (_server, redis, broker) = after(&["XADD orders * body lamp"]).await;
     nack_next(&broker, "orders", Nack::retry_after(Duration::ZERO, "test")).await;
@@ -183,6 +150,7 @@ async fn groups_have_separate_retries_and_dead_letters() {
         assert_eq!(counts(&broker, &group(name)).await, (ready, 0, 1));
         assert_eq!(broker.browse_with("orders", &group(name), 9).await.unwrap().len() as u64, ready);
     }
+    run::<()>(&redis, "SET {orders}.trim yes").await;
     broker.delete_queue("orders").await.unwrap();
     let keys: Vec<String> = run(&redis, "KEYS *").await;
     assert!(keys.iter().all(|key| key.starts_with("{orders}.dlq")), "{keys:?}");

@@ -22,6 +22,7 @@ mod messages;
 mod mixed;
 mod once;
 mod operators;
+mod ownership;
 mod pending_limit;
 mod permissions;
 mod publishing;

@@ -1,12 +1,12 @@
 //! Changes that an operator or another client makes while a source is open.
 
-use redis::cmd;
+use redis::{Value, cmd};
 use windlass::source::Nack;
 
 use crate::permissions::{rules, user};
 use crate::support::{Logs, log_to, receive, until};
 use crate::traffic::{assert_looks_after_a_lost_connection, calls, start_waiting};
-use crate::{ack_next, after, counts, group, plain, run, with_queue};
+use crate::{ack_next, after, counts, group, plain, run, url, with_queue};
 
 #[tokio::test]
 async fn messages_in_flight_are_settled_after_their_consumer_was_deleted() {
@@ -114,12 +114,50 @@ async fn the_names_of_dead_consumers_are_not_listed_to_find_ended_leases() {
 }
 
 #[tokio::test]
+async fn entries_that_another_client_has_released_are_delivered() {
+    // The source finds ended leases in another way if there are many consumers.
+    for (name, idle_consumers) in [("billing", 0), ("billing", 101), ("windlass", 0)] {
+        let (server, broker) = with_queue().await;
+        let redis = plain(&server).await;
+        if run::<Vec<Value>>(&redis, "COMMAND INFO XNACK").await == [Value::Nil] {
+            return crate::support::skip("`XNACK` needs Redis 8.8");
+        }
+        run::<()>(&redis, "XGROUP CREATE orders billing 0").await;
+        let destroyed = if name == "billing" { "windlass" } else { "billing" };
+        run::<()>(&redis, &format!("XGROUP DESTROY orders {destroyed}")).await;
+        for number in 0..idle_consumers {
+            run::<()>(&redis, &format!("XGROUP CREATECONSUMER orders {name} idle-{number}")).await;
+        }
+        for id in 1..=5 {
+            run::<()>(&redis, &format!("XADD orders {id} body lamp")).await;
+        }
+        run::<()>(&redis, &format!("XREADGROUP GROUP {name} other STREAMS orders >")).await;
+        for release in ["SILENT IDS 1 1", "FAIL IDS 1 2", "FATAL IDS 1 3"] {
+            run::<()>(&redis, &format!("XNACK orders {name} {release}")).await;
+        }
+        assert_eq!(broker.browse_with("orders", &group(name), 9).await.unwrap().len(), 3);
+
+        let patient = windlass::open(&format!("{}?lease_ms=3600000", url(&server))).await.unwrap();
+        let source = patient.source_with("orders", &group(name)).await.unwrap();
+        for id in ["1-0", "2-0", "3-0"] {
+            assert_eq!(ack_next(&source).await.id(), id);
+        }
+        run::<()>(&redis, &format!("XNACK orders {name} FAIL IDS 1 4")).await;
+        source.close().await.unwrap();
+        // This fetch can come too soon for another search, and must then plan one.
+        assert_eq!(ack_next(&patient.source_with("orders", &group(name)).await.unwrap()).await.id(), "4-0");
+        assert_eq!(counts(&broker, &group(name)).await, (0, 1, 0));
+    }
+}
+
+#[tokio::test]
 async fn a_source_notices_new_settings_and_permissions_after_a_lost_connection() {
     let ((server, broker), logs) = (with_queue().await, Logs::default());
     let _guard = log_to(logs.clone());
     let (source, redis) = (broker.source("orders").await.unwrap(), plain(&server).await);
     let _receiving = start_waiting(&server, &source).await;
     for command in [
+        "CONFIG SET maxmemory 100mb",
         "CONFIG SET maxmemory-policy allkeys-lru",
         "ACL SETUSER default -xclaim",
         "DEL {orders}.dlq",

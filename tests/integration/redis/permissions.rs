@@ -153,7 +153,9 @@ async fn a_consumer_that_may_not_create_its_lost_group_resumes_after_create_queu
     run::<()>(&redis, "FLUSHALL").await;
     run::<()>(&redis, "XADD orders * body lamp").await;
     assert_eq!(source.receive().await.unwrap_err().kind(), ErrorKind::Refused);
+    run::<()>(&redis, "DEL orders").await;
     admin.create_queue("orders").await.unwrap();
+    run::<()>(&redis, "XADD orders * body lamp").await;
     let delivery = until_some("the entry arrives", async || source.receive().await.ok()).await;
     assert_eq!(delivery.message.body(), "lamp");
 }

@@ -32,7 +32,7 @@ if not groups[group] then
   start = ARGV[6] ~= '0-0' and has_reached(ARGV[6]) and ARGV[6] or '0-0'
   redis.call('XGROUP', 'CREATE', stream, group, start)
   survey()
-elseif not trim and not is_exclusive then
+elseif not trim and (not is_exclusive or ARGV[7] ~= '1' and is_handmade(default_dead_letters, limit_key)) then
   allow_writes()
   record_owner()
 end

@@ -8,7 +8,7 @@ local function lease_left(key, state)
   if state.pending > 32 then return 1000 end
   local left = false
   for _, entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 32)) do
-    left = sooner(left, lease_of(entry[2]) - entry[3])
+    left = sooner(left, lease_left_of(entry))
   end
   -- The key `expiring` has put off the sweep.
   if left and left <= 0 then return 250 end

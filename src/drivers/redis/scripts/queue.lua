@@ -59,13 +59,17 @@ end
 -- Returns the lease of a consumer's deliveries.
 local function lease_of(name) return #name < 25 and string.match(name, '^' .. prefix .. '([1-9]%d*)$') or lease end
 
+-- Returns the milliseconds that are left of the lease of an entry in a reply to XPENDING. One that `XNACK` has released
+-- has no consumer, and the idle time -1.
+local function lease_left_of(entry) return entry[3] < 0 and 0 or lease_of(entry[2]) - entry[3] end
+
 -- Returns up to `count` entries whose lease is over, from all that have been pending for the shortest lease.
 local function walk_pending(key, count)
   local ids, start = {}, '-'
   repeat
     local page = redis.call('XPENDING', key, group, 'IDLE', 1000, start, '+', 500)
     for _, entry in ipairs(page) do
-      if entry[3] >= tonumber(lease_of(entry[2])) then ids[#ids + 1] = entry[1] end
+      if lease_left_of(entry) <= 0 then ids[#ids + 1] = entry[1] end
       if #ids >= count then return ids end
     end
     start = #page == 500 and '(' .. page[500][1]
@@ -73,19 +77,24 @@ local function walk_pending(key, count)
   return ids
 end
 
--- Returns up to `count` pending entries of each consumer, whose lease is over. `state` describes the group.
+-- Returns up to `count` pending entries of each consumer, whose lease is over, and as many that have no consumer. `state`
+-- describes the group.
 local function expired(key, state, count)
   if state and state.pending == 0 then return {} end
   if state and state.consumers > MOST_NAMES then return walk_pending(key, tonumber(count)) end
-  local ids = {}
-  for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', key, group)) do
-    local name, pending = info[2], info[4]
-    if pending > 0 and name ~= HOLDER then
-      for _, entry in ipairs(redis.call('XPENDING', key, group, 'IDLE', lease_of(name), '-', '+', count, name)) do
-        ids[#ids + 1] = entry[1]
-      end
+  local ids, released = {}, state and state.pending or 0
+  local function collect(idle, ...)
+    for _, entry in ipairs(redis.call('XPENDING', key, group, 'IDLE', idle, '-', '+', count, ...)) do
+      ids[#ids + 1] = entry[1]
     end
   end
+  for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', key, group)) do
+    local name, pending = info[2], info[4]
+    if pending > 0 and name ~= HOLDER then collect(lease_of(name), name) end
+    released = released - pending
+  end
+  -- Only released entries pass a filter for centuries.
+  if released > 0 then collect(HOLDER) end
   return ids
 end
 
