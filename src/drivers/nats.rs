@@ -30,6 +30,7 @@ mod queues;
 mod receiver;
 mod recipients;
 mod registry;
+mod replicas;
 mod retention;
 mod servers;
 mod settle;

@@ -41,6 +41,7 @@ pub(super) struct Stream {
     pub(super) subjects: Vec<String>,
     pub(super) retention: String,
     pub(super) storage: String,
+    pub(super) persist_mode: String,
     pub(super) discard: String,
     pub(super) discard_new_per_subject: bool,
     /// The time for which the stream remembers the ids of messages, in nanoseconds.
@@ -84,6 +85,11 @@ impl Stream {
     /// Returns true if an ack deletes a message.
     pub(super) fn is_work_queue(&self) -> bool {
         self.retention == "workqueue"
+    }
+
+    /// Returns true if the server confirms a message before it has written it to its file.
+    pub(super) fn confirms_early(&self) -> bool {
+        self.persist_mode == "async"
     }
 
     /// Returns true for a stream like those of `create_queue` or `claim`, which no other program reads.

@@ -196,7 +196,11 @@ impl Reader<'_> {
                 // The server does not show when a retry is due.
                 let time = stored.arrived_at().filter(|_| visitor.part() != Part::Delayed);
                 start = stored.seq + 1;
-                let (found, _) = parts::read(api, stored.into_frame(), &place, 1).await?;
+                let frame = stored.into_frame();
+                if message::is_marker(&frame) {
+                    continue;
+                }
+                let (found, _) = parts::read(api, frame, &place, 1).await?;
                 let found = if form == Form::Scheduled {
                     message::unscheduled(found)
                 } else {

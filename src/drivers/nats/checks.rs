@@ -180,6 +180,11 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
             "is stored in memory, and loses its messages when the server stops; once it is empty, delete queue \
              \"{queue}\" and create it again with `create_queue`"
         )
+    } else if stream.confirms_early() && !origin.confirms_early() && origin.storage != "memory" {
+        format!(
+            "has `persist_mode: async`, and loses confirmed messages when the server crashes; once it is \
+             empty, delete queue \"{queue}\" and create it again with `create_queue`"
+        )
     } else if let Some(fault) = fault_of_limits(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
@@ -221,11 +226,11 @@ pub(super) fn warn_of_stream(
              `windlass delete` and `windlass create`",
         );
     }
-    if is_own && stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
+    if stream.confirms_early() {
         warn(
-            "replicas",
-            "has only one replica, so losing one server can lose its messages; raise its `num_replicas` to \
-             3, and set `replicas=3` in the URL for new queues",
+            "persistence",
+            "has `persist_mode: async`, so a server crash can lose messages that were already confirmed; \
+             recreate the stream without that setting, which cannot be edited",
         );
     }
     if stream.retention == "limits" {
@@ -245,6 +250,18 @@ pub(super) fn warn_of_stream(
     }
     if let Some(fault) = fault_of_limits(stream) {
         warn("limits", fault);
+    }
+}
+
+/// Adds the warning for a queue of `create_queue` that only one server of its cluster keeps.
+pub(super) fn warn_of_one_replica(stream: &Stream, findings: &mut Findings) {
+    if stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
+        let text = format!(
+            "stream \"{0}\" has only one replica, so losing one server can lose its messages; run `nats stream \
+             edit {0} --replicas 3`, or set `replicas=1` in the URL to accept that",
+            stream.name
+        );
+        findings.warn("replicas", text);
     }
 }
 

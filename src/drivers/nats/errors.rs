@@ -84,6 +84,12 @@ pub(super) fn is_unready(error: &Error) -> bool {
     error.kind() == ErrorKind::Timeout || Refusal::is(error, &Refusal::UNREADY)
 }
 
+/// Returns true if a stream cannot be placed because a known server is down or starting. Only the text has that cause.
+pub(super) fn lacks_running_server(error: &Error) -> bool {
+    let names_cause = |text: &str| text.contains("peer offline") || text.contains("miscellaneous issue");
+    Refusal::is(error, &[Refusal::NO_PEERS]) && error.message().is_some_and(names_cause)
+}
+
 /// An error in a reply of JetStream.
 #[derive(Debug, Deserialize, thiserror::Error)]
 #[error("{description}")]
@@ -103,7 +109,10 @@ impl Refusal {
     pub(super) const DUPLICATE_IN_FLIGHT: u16 = 10158;
     pub(super) const NO_CONSUMER: u16 = 10014;
     pub(super) const NO_MESSAGE: u16 = 10037;
+    /// Too few servers, too little storage, or a limit of the account. Each number of replicas can have its own limits.
+    pub(super) const NO_ROOM: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
     pub(super) const NO_STREAM: u16 = 10059;
+    pub(super) const NOT_CLUSTERED: u16 = 10074;
     pub(super) const OTHER_STREAM: u16 = 10060;
     pub(super) const STREAM_EXISTS: u16 = 10058;
     pub(super) const TOO_LARGE: [u16; 2] = [10054, 10097];

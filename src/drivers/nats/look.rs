@@ -1,5 +1,6 @@
 //! Reads the consumers and the streams of a source again, and reports what would lose or hold up its messages.
 
+use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -195,7 +196,11 @@ async fn survey(api: Api<'_>, receiver: &Receiver) -> Result<Survey> {
 fn check_streams(api: Api<'_>, receiver: &Receiver, survey: &Survey, findings: &mut Findings) {
     let (names, consumer) = (&receiver.names, receiver.main.durable.known());
     let Some(main) = survey.main.as_ref().filter(|_| !names.is_dead_letter_queue()) else { return };
-    checks::warn_of_stream(main, &consumer, is_private(main, &names.group), SystemClock.wall(), findings);
+    let is_own = is_private(main, &names.group);
+    checks::warn_of_stream(main, &consumer, is_own, SystemClock.wall(), findings);
+    if is_own && api.session.options.replicas != Some(NonZeroU8::MIN) {
+        checks::warn_of_one_replica(main, findings);
+    }
     let mut targets = Vec::new();
     if names.needs_dead_letter_queue() {
         targets.push((Role::DeadLetters, names.dead_letters.clone(), &survey.dead_letters));

@@ -41,6 +41,9 @@ const TRANSPORT: [&str; 3] = [EXPECTED_STREAM, "Nats-Scheduler", "Nats-Schedule-
 pub(super) const SCHEDULE: &str = "Nats-Schedule";
 pub(super) const SCHEDULE_TARGET: &str = "Nats-Schedule-Target";
 
+/// The header of a [marker](is_marker).
+const MARKER_REASON: &str = "Nats-Marker-Reason";
+
 /// The bytes that are percent-encoded in the headers above.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
@@ -57,6 +60,12 @@ struct Received {
 /// Returns the consumer that has dead-lettered this message.
 pub(super) fn group(message: &Message) -> Option<&str> {
     message.metadata::<Received>()?.group.as_deref()
+}
+
+/// Returns true for the note that a stream with `subject_delete_marker_ttl` stores when it deletes the last message of a
+/// subject. No program has published it.
+pub(super) fn is_marker(frame: &Frame) -> bool {
+    frame.body.is_empty() && frame.header(MARKER_REASON).is_some()
 }
 
 /// The caveat of every copy.
@@ -194,7 +203,7 @@ impl Block {
         let kept: Headers =
             received.iter().filter(|(name, _)| is_unchanged(name)).map(|(name, _)| (name, true)).collect();
         for line in wire::lines(block) {
-            if wire::field(line).is_none_or(|(name, _)| kept.get(&String::from_utf8_lossy(name)).is_some()) {
+            if wire::field(line).is_none_or(|(name, _)| kept.get(&to_text(name)).is_some()) {
                 self.0.extend_from_slice(line);
                 self.0.extend_from_slice(b"\r\n");
             }
@@ -220,11 +229,16 @@ fn is_plain(name: &str, value: &str) -> bool {
         && value.trim() == value
 }
 
+/// Returns an id, a subject or a name. One that is not UTF-8 gets escapes such as `\xff`, so that it differs from others.
+fn to_text(bytes: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::Borrowed)
+}
+
 /// Reads the `wanted` headers of a block. The values of a repeated name become a list.
 fn read_headers(block: &[u8], wanted: impl Fn(&str) -> bool) -> Headers {
     let mut headers = Headers::new();
     for (name, value) in wire::lines(block).filter_map(wire::field) {
-        let name = String::from_utf8_lossy(name);
+        let name = to_text(name);
         if !wanted(&name) {
             continue;
         }
@@ -277,8 +291,8 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     // Permissions go by subject, so a publisher to another stream must not name its own.
     let may_be_copy = frame.subject == names::subject(place.stream);
     let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let unescape = |bytes: &[u8]| percent_decode(bytes).decode_utf8_lossy().into_owned();
+    let text = |bytes: &[u8]| to_text(bytes).into_owned();
+    let unescape = |bytes: &[u8]| text(&Cow::from(percent_decode(bytes)));
     let is_from_windlass = id.is_some();
     let message = match id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text)) {
         Some(id) => Message::identified(id, frame.body.clone()),

@@ -1,6 +1,5 @@
 //! Creates, finds and deletes the streams and consumers of queues.
 
-use std::num::NonZeroU8;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -8,7 +7,7 @@ use serde_json::{Value, json};
 use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
 use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
-use super::{checks, claims, twins};
+use super::{checks, claims, replicas, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
@@ -157,7 +156,7 @@ pub(super) async fn create(api: Api<'_>, queue: &str) -> Result<()> {
     Ok(())
 }
 
-/// Creates the missing parts of a queue. It gets the replicas and the lease of its `origin`.
+/// Creates the missing parts of a queue. It gets the lease of its `origin`.
 async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result<Stream> {
     let name = names::stream(queue);
     let stream = match Box::pin(find_unclaimed(api, queue)).await? {
@@ -165,7 +164,9 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
         None => {
             twins::check_new(api, &name).await?;
             let may_delay = origin.is_none() && !is_dead_letter_queue(queue);
-            api.create_stream(&name, stream_config(api.session, &name, origin, may_delay)).await?;
+            let config = stream_config(api.session, &name, may_delay);
+            Box::pin(replicas::create_stream(api, &name, config, origin.map(|origin| &origin.stream)))
+                .await?;
             Box::pin(find_unclaimed(api, queue)).await?.ok_or_else(|| missing(api.operation, queue))?
         }
     };
@@ -213,15 +214,13 @@ fn consumer_config(stream: &str, ack_wait: i64) -> Value {
     })
 }
 
-pub(super) fn stream_config(session: &Session, name: &str, origin: Option<&Queue>, may_delay: bool) -> Value {
+pub(super) fn stream_config(session: &Session, name: &str, may_delay: bool) -> Value {
     let options = &session.options;
-    let replicas = options.replicas.map(NonZeroU8::get).or(origin.map(|origin| origin.stream.num_replicas));
     let mut config = json!({
         "name": name,
         "subjects": names::subjects(name),
         "retention": "workqueue",
         "storage": "file",
-        "num_replicas": replicas.unwrap_or(1),
         "max_bytes": options.max_bytes.map_or(json!(-1), |bytes| json!(bytes)),
         "discard": "new",
     });

@@ -13,7 +13,7 @@ use super::api::Api;
 use super::connection::Session;
 use super::delivery::{Epoch, Numbers};
 use super::durable::Durable;
-use super::message::Place;
+use super::message::{Place, is_marker};
 use super::names::{DEFAULT_GROUP, Names, redrive_queue};
 use super::pull::Puller;
 use super::queues::{self, Queue, is_private};
@@ -217,6 +217,11 @@ impl Receiver {
         let batch = Arc::new(Batch { puller, session: Arc::downgrade(session), asked_at, arrived_at, epoch });
         let mut messages = Vec::with_capacity(frames.len());
         for frame in frames {
+            if is_marker(&frame) {
+                // If the ack is lost, the marker returns when its lease ends.
+                drop(session.send("receive", frame.reply, b"", b"+ACK"));
+                continue;
+            }
             match self.convert(Api { session, operation: "receive" }, &batch, frame).await {
                 Ok(message) => messages.push(message),
                 Err(error) => tracing::warn!(

@@ -19,6 +19,7 @@ use super::claims::{self, PAUSE, REMOVAL_LEASE, live_reader, owned_config, owner
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
+use super::replicas;
 use super::{LOG, queues, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::connecting::reconnect::Reconnecting;
@@ -156,7 +157,8 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
                 if is_claim {
                     twins::check_new(api, stream).await?;
                 }
-                api.create_stream(stream, stream_config(api.session, stream, is_claim)).await?;
+                let config = stream_config(api.session, stream, is_claim);
+                Box::pin(replicas::create_stream(api, stream, config, None)).await?;
             }
         }
     }
@@ -164,7 +166,7 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
 }
 
 fn stream_config(session: &Session, stream: &str, is_claim: bool) -> Value {
-    let mut config = queues::stream_config(session, stream, None, is_claim);
+    let mut config = queues::stream_config(session, stream, is_claim);
     config["retention"] = "interest".into();
     if is_claim {
         config["subjects"] = json!([names::claim_mark(stream)]);

@@ -152,18 +152,3 @@ async fn a_server_that_is_cut_off_from_its_cluster_is_left() {
     let url = format!("{},{}?startup_timeout_ms=120000", lonely.url(), working.url());
     assert_works(&windlass::open(&url).await.unwrap(), "orders").await;
 }
-
-#[tokio::test]
-async fn a_source_warns_if_its_queue_has_one_replica_in_a_cluster() {
-    let (cluster, logs) = (Cluster::start().await, Logs::default());
-    let _guard = log_to(logs.clone());
-    let single = Nats::start().await;
-    for (url, queue, warnings) in
-        [(single.url(), "alone", 0), (cluster.url("replicas=3"), "three", 0), (cluster.url(""), "one", 1)]
-    {
-        let broker = windlass::open(&url).await.unwrap();
-        broker.create_queue(queue).await.unwrap();
-        broker.source(queue).await.unwrap().close().await.unwrap();
-        assert_eq!(logs.count("has only one replica"), warnings, "{queue}: {}", logs.text());
-    }
-}

@@ -290,3 +290,32 @@ async fn a_router_takes_the_subject_as_the_kind_also_for_a_retry() {
         ["orders.cancelled done", "orders.paid done", "orders.paid failed", "orders.viewed not_called"]
     );
 }
+
+#[tokio::test]
+async fn the_markers_for_expired_messages_are_skipped() {
+    let nats = Nats::start().await;
+    let (plain, broker) = (nats.plain().await, nats.broker().await);
+    // Markers came with NATS 2.11.
+    if !plain.client.is_server_compatible(2, 11, 0) {
+        return;
+    }
+    let (second, hour) = (1_000_000_000_u64, 3_600_000_000_000_u64);
+    let settings = json!({ "max_age": second, "allow_msg_ttl": true, "subject_delete_marker_ttl": hour });
+    plain.add_stream("ORDERS", settings).await;
+    for number in 0..100 {
+        plain.publish(&format!("orders.{number}"), "1").await;
+    }
+    let state = async || plain.call("STREAM.INFO.ORDERS", Value::Null).await["state"].take();
+    until("each message has left a marker", async || state().await["last_seq"] == 200).await;
+    plain.edit_stream("ORDERS", json!({ "max_age": 0 })).await;
+    plain.add_consumer("ORDERS", "billing", json!({})).await;
+    plain.publish("orders.paid", "7").await;
+    assert_eq!(plain.count("ORDERS").await, 101);
+
+    assert_eq!(bodies(&broker.browse_with("ORDERS", &group("billing"), 5).await.unwrap()), ["7"]);
+    let source = broker.source_with("ORDERS", &group("billing")).await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "7");
+    let unacked = async || plain.consumer("ORDERS", "billing").await["num_ack_pending"].take();
+    until("the markers are acked", async || unacked().await == 0).await;
+    assert_eq!(plain.count("ORDERS@billing~dlq").await, 0);
+}

@@ -25,6 +25,7 @@ mod once;
 mod permissions;
 mod refusals;
 mod replays;
+mod replicas;
 mod retry_limits;
 mod security;
 mod settings;

@@ -77,6 +77,21 @@ async fn odd_headers_stay_the_same_bytes_in_each_copy() {
 }
 
 #[tokio::test]
+async fn ids_subjects_and_header_names_that_are_not_utf_8_stay_distinct() {
+    let (nats, _, broker) = with_stream().await;
+    nats.publish_raw(b"orders.\xff", b"Nats-Msg-Id: \xff\r\n\xff: 1\r\n\xfe: 2\r\n", b"").await;
+    nats.publish_raw(b"orders.\xfe", b"Nats-Msg-Id: \xfe\r\n", b"").await;
+    let source = broker.source_with("ORDERS", &group("billing")).await.unwrap();
+    let (first, second) = (ack_next(&source).await, ack_next(&source).await);
+    assert_eq!([first.id(), second.id()], [r"\xff", r"\xfe"]);
+    assert_eq!([subject(&first), subject(&second)], [r"orders.\xff", r"orders.\xfe"]);
+    assert_eq!(
+        [r"\xff", r"\xfe"].map(|name| first.headers().get(name)),
+        [Some(&"1".into()), Some(&"2".into())]
+    );
+}
+
+#[tokio::test]
 async fn text_is_never_a_command() {
     let (nats, broker) = with_queue().await;
     broker.publish("orders", "older").await.unwrap();

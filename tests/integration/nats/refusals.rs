@@ -115,3 +115,22 @@ async fn redriven_messages_must_neither_expire_nor_be_the_dead_letters() {
     assert_error(broker.source_with("ORDERS", &group("billing")).await, ErrorKind::Unsupported, "`max_age`");
     assert_error(broker.source_with("ORDERS", &group("a%b")).await, ErrorKind::Invalid, "`group`");
 }
+
+#[tokio::test]
+async fn a_stream_that_confirms_before_it_writes_is_reported_and_gets_no_dead_letters_of_a_safer_one() {
+    let ((_nats, plain, broker), logs) = (with_stream().await, Logs::default());
+    // Both features came with NATS 2.12.
+    if !plain.has_schedules() {
+        return;
+    }
+    let _guard = log_to(logs.clone());
+    let settings =
+        json!({ "subjects": ["windlass.hasty"], "retention": "workqueue", "persist_mode": "async" });
+    plain.add_stream("hasty", settings).await;
+    broker.create_queue("hasty").await.unwrap();
+
+    broker.source("hasty").await.unwrap();
+    assert_eq!(logs.count("has `persist_mode: async`"), 1, "{}", logs.text());
+    let opened = broker.source_with("ORDERS", &group("billing").with_dead_letter_queue("hasty")).await;
+    assert_error(opened, ErrorKind::Unsupported, "`persist_mode: async`");
+}

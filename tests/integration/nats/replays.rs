@@ -105,7 +105,7 @@ async fn acks_outlast_an_election() {
 #[ignore = "slow"]
 async fn a_source_reports_the_loss_of_the_only_replica_and_goes_on_when_it_is_back() {
     let cluster = Cluster::start().await;
-    let owner = windlass::open(&cluster.url("lease_ms=5000")).await.unwrap();
+    let owner = windlass::open(&cluster.url("replicas=1&lease_ms=5000")).await.unwrap();
     owner.create_queue("orders").await.unwrap();
     fill(&owner, "orders", 20).await;
     let home = cluster.leader("STREAM.INFO.orders").await;
