@@ -22,10 +22,14 @@ pub(super) type Subscriptions = Memo<Option<Vec<Vec<u8>>>>;
 
 pub(super) async fn presence(clients: &Arc<Clients>, known: &Subscriptions, topic: &Topic) -> Presence {
     let subscriptions = known.get(&topic.group, describe(clients, topic.clone())).await;
-    // A subscription has each topic after the length of its name.
-    let name = [&(topic.name.len() as u16).to_be_bytes(), topic.name.as_bytes()].concat();
-    let has_topic = |subscription: &Vec<u8>| subscription.windows(name.len()).any(|bytes| bytes == name);
-    subscriptions.as_deref().map_or(Presence::Unknown, |all| Presence::known(all.iter().any(has_topic)))
+    let is_read = |all: &[Vec<u8>]| all.iter().any(|subscription| has_topic(subscription, &topic.name));
+    subscriptions.as_deref().map_or(Presence::Unknown, |all| Presence::known(is_read(all)))
+}
+
+/// Returns true if the subscription of a member names a topic. It has each name after its length.
+pub(super) fn has_topic(subscription: &[u8], topic: &str) -> bool {
+    let name = [&(topic.len() as u16).to_be_bytes(), topic.as_bytes()].concat();
+    subscription.windows(name.len()).any(|bytes| bytes == name)
 }
 
 /// Returns a remark if the group has no commit in the topic.

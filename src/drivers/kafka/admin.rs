@@ -15,6 +15,7 @@ use super::copies::CLASSES;
 use super::errors::Request;
 use super::names::Role;
 use super::options::{REQUEST_LIMIT, Sasl};
+use super::replicas::{MIN_IN_SYNC, Replication};
 use super::threads::{TICK, Thread, end_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
@@ -27,15 +28,42 @@ const DEFAULT: i32 = -1;
 /// The time between two renewals of the token. Most of them find it in the cache.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time limit for reading settings that a caller can do without. Some compatible brokers never send them.
+pub(super) const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
+
 type Client = AdminClient<Context<()>>;
 
-/// The settings of a topic or a group. Empty if the user may not read them.
+/// The settings of a topic, a group or a broker. Empty if the user may not read them.
 #[derive(Default)]
 pub(super) struct Settings(pub(super) HashMap<String, String>);
 
 impl Settings {
     pub(super) fn number(&self, name: &str) -> Option<i64> {
         self.0.get(name)?.parse().ok()
+    }
+}
+
+/// A topic to create.
+#[derive(Clone, Copy)]
+pub(super) struct Shape<'a> {
+    pub(super) name: &'a str,
+    pub(super) role: Role,
+    partitions: i32,
+}
+
+impl<'a> Shape<'a> {
+    pub(super) fn new(name: &'a str, role: Role) -> Self {
+        let partitions = match role {
+            Role::Main => DEFAULT,
+            Role::Retries => CLASSES,
+            Role::DeadLetters => 1,
+        };
+        Self { name, role, partitions }
+    }
+
+    /// Returns a topic that stays empty.
+    pub(super) fn marker(name: &'a str) -> Self {
+        Self { name, role: Role::Main, partitions: 1 }
     }
 }
 
@@ -66,42 +94,45 @@ impl Admin {
         self.client.inner().context().outage().map_or(Ok(&self.client), Err)
     }
 
-    /// Creates a topic. One for copies gets room for the records of a topic with the settings `main`, and its `replicas`.
+    /// Creates a topic with the first of the `replications` that the cluster accepts. One for copies gets room for the
+    /// records of a topic with the settings `main`.
     ///
-    /// If the cluster's policy refuses that, the topic gets lower limits, with a warning.
+    /// If the cluster's policy refuses that room, the topic gets lower limits, with a warning.
     pub(super) async fn create(
         &self,
-        name: &str,
-        role: Role,
+        topic: Shape<'_>,
         main: &Settings,
-        replicas: Option<i32>,
+        replications: &[Replication],
     ) -> Result<()> {
-        let mut created = Ok(());
-        for capacity in Capacity::candidates(role, main) {
-            created = request_topic(self.client()?, name, role, capacity, replicas).await;
-            match created {
-                Ok(()) => {
-                    for cost in capacity.costs(role, main) {
-                        tracing::warn!(target: LOG, topic = name, settings = ?capacity.settings(), "{}", Escaped(cost));
+        let Shape { name, role, .. } = topic;
+        let failed = |error| Request::new("create queue", "Create", name, role).failed(error);
+        let mut refusal = Code::InvalidConfig;
+        for replication in replications {
+            for capacity in Capacity::candidates(role, main) {
+                match request_topic(self.client()?, topic, capacity, *replication).await {
+                    Ok(()) => {
+                        for cost in capacity.costs(role, main) {
+                            tracing::warn!(target: LOG, topic = name, settings = ?capacity.settings(), "{}", Escaped(cost));
+                        }
+                        return Ok(());
                     }
-                    break;
+                    // Another process was faster, and has logged the warnings.
+                    Err(KafkaError::AdminOp(Code::TopicAlreadyExists)) => return Ok(()),
+                    Err(KafkaError::AdminOp(code @ (Code::PolicyViolation | Code::InvalidConfig))) => {
+                        refusal = code;
+                    }
+                    // A broker that is down still counts, so this is about the size of the cluster.
+                    Err(KafkaError::AdminOp(
+                        code @ (Code::InvalidReplicationFactor | Code::InvalidRequest),
+                    )) => {
+                        refusal = code;
+                        break;
+                    }
+                    Err(error) => return Err(failed(error)),
                 }
-                // Another process was faster, and has logged the warnings.
-                Err(KafkaError::AdminOp(Code::TopicAlreadyExists)) => return Ok(()),
-                Err(KafkaError::AdminOp(Code::PolicyViolation | Code::InvalidConfig)) => {}
-                Err(_) => break,
             }
         }
-        created.map_err(|error| Request::new("create queue", "Create", name, role).failed(error))
-    }
-
-    /// Creates a topic that stays empty.
-    pub(super) async fn create_marker(&self, name: &str) -> Result<()> {
-        let topic = NewTopic::new(name, 1, TopicReplication::Fixed(DEFAULT));
-        match outcome(self.client()?.create_topics([&topic], &limits()).await) {
-            Ok(()) | Err(KafkaError::AdminOp(Code::TopicAlreadyExists)) => Ok(()),
-            Err(error) => Err(Request::new("create keyed queue", "Create", name, Role::Main).failed(error)),
-        }
+        Err(failed(KafkaError::AdminOp(refusal)))
     }
 
     pub(super) async fn delete(&self, name: &str, role: Role) -> Result<()> {
@@ -113,6 +144,11 @@ impl Admin {
 
     pub(super) async fn settings(&self, topic: &str) -> Settings {
         self.describe(ResourceSpecifier::Topic(topic), topic).await
+    }
+
+    /// Returns the settings of a broker, which has the defaults for new topics.
+    pub(super) async fn broker_settings(&self, id: i32) -> Settings {
+        self.describe(ResourceSpecifier::Broker(id), &id.to_string()).await
     }
 
     /// Returns the session timeout of a group with the new protocol, if the user may read it.
@@ -143,18 +179,19 @@ impl Admin {
 
 async fn request_topic(
     client: &Client,
-    name: &str,
-    role: Role,
+    Shape { name, role, partitions }: Shape<'_>,
     capacity: Capacity,
-    replicas: Option<i32>,
+    Replication { factor, min_in_sync }: Replication,
 ) -> KafkaResult<()> {
-    let replication = TopicReplication::Fixed(replicas.unwrap_or(DEFAULT));
+    let factor = factor.and_then(|factor| factor.try_into().ok()).unwrap_or(DEFAULT);
+    let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(factor));
     let topic = match role {
-        Role::Main => NewTopic::new(name, DEFAULT, replication),
-        Role::Retries => NewTopic::new(name, CLASSES, replication).set("cleanup.policy", "delete"),
-        Role::DeadLetters => NewTopic::new(name, 1, replication).set("cleanup.policy", "compact"),
+        Role::Main => topic,
+        Role::Retries => topic.set("cleanup.policy", "delete"),
+        Role::DeadLetters => topic.set("cleanup.policy", "compact"),
     };
-    let settings = capacity.settings();
+    let mut settings = capacity.settings();
+    settings.extend(min_in_sync.map(|count| (MIN_IN_SYNC, count.to_string())));
     let topic = settings.iter().fold(topic, |topic, (name, value)| topic.set(name, value));
     outcome(client.create_topics([&topic], &limits()).await)
 }

@@ -8,19 +8,16 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::activity::{self, Subscriptions};
-use super::admin::Settings;
 use super::browse::{Reader, scan};
-use super::checks::is_missing;
+use super::checks::{is_missing, unless_missing};
 use super::clients::Clients;
-use super::connection::{Change, Cluster};
+use super::connection::Cluster;
 use super::driver::KafkaDriver;
+use super::lifecycle::Lifecycle;
 use super::message::{Outgoing, caveats};
-use super::names::{Names, Role, Topics, marker_of, topic_of};
-use super::options::REQUEST_LIMIT;
+use super::names::{Names, Role, Topics, topic_of};
 use super::record::Record;
-use super::replicas::Replicas;
 use super::selection::Selection;
-use super::threads::TICK;
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
 use crate::broker::{
@@ -31,9 +28,9 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::queue::{is_dead_letter_queue, origin_of};
+use crate::queue::is_dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions, describe};
 
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
@@ -62,6 +59,10 @@ impl Kafka {
         &self.clients.cluster.options.names
     }
 
+    fn lifecycle(&self) -> Lifecycle<'_> {
+        Lifecycle { clients: &self.clients }
+    }
+
     /// Returns the topics of each queue that a name stands for.
     async fn select(&self, View { queue, options }: View<'_>) -> Result<Vec<Topics>> {
         self.warn_of_namesake(queue).await;
@@ -88,134 +89,6 @@ impl Kafka {
             _ => return,
         }
         self.compared.lock().insert(queue.into());
-    }
-
-    /// Returns the topics of a queue. A program without a group only publishes, and needs none for copies.
-    fn managed_topics(&self, queue: &str) -> Result<Vec<(String, Role)>> {
-        let mut options = SourceOptions::default();
-        if queue.contains('@') {
-            options = options.with_dead_letter_queue(queue);
-        } else if self.names().group.is_none() && !is_dead_letter_queue(queue) {
-            return Ok(vec![(topic_of(queue)?.into(), Role::Main)]);
-        }
-        Ok(self
-            .names()
-            .topics(queue, &options)?
-            .all()
-            .iter()
-            .map(|topic| (topic.name.clone(), topic.role))
-            .collect())
-    }
-
-    async fn exists(&self, topic: &str, role: Role) -> Result<bool> {
-        self.clients.copies.producer.forget(topic);
-        match self.clients.publisher.look_up(topic, role).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            found => found.map(|_| true),
-        }
-    }
-
-    /// Waits until a broker knows that a topic was created or deleted. The controller confirms it earlier.
-    async fn until_exists(&self, topic: &str, role: Role, expected: bool) -> Result<()> {
-        let known = within(&SystemClock, REQUEST_LIMIT, async {
-            while self.exists(topic, role).await? != expected {
-                SystemClock.sleep(TICK / 4).await;
-            }
-            Ok(())
-        });
-        known
-            .await
-            .ok_or_else(|| Error::new(ErrorKind::Timeout, "change topics").with_context("topic", topic))?
-    }
-
-    async fn create(&self, queue: &str) -> Result<()> {
-        let mut missing = Vec::new();
-        for (topic, role) in self.managed_topics(queue)? {
-            // A broker that lags would still list a deleted topic.
-            if self.clients.cluster.is_recent(&topic, Change::Deleted) || !self.exists(&topic, role).await? {
-                missing.push((topic, role));
-            }
-        }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let names = missing.iter().map(|(topic, _)| &**topic).collect::<Vec<_>>().join(", ");
-        let admin = self.clients.admin().await.map_err(|error| error.with_context("missing", names))?;
-        // A topic such as `dead@billing` belongs to no single queue.
-        let origin = topic_of(origin_of(queue).unwrap_or(queue)).ok();
-        for (topic, role) in missing {
-            let (main, replicas) = match origin.filter(|_| role != Role::Main) {
-                Some(origin) => {
-                    let topics =
-                        self.names().topics(origin_of(queue).unwrap_or(queue), &SourceOptions::default())?;
-                    tokio::join!(admin.settings(origin), Replicas::of(&self.clients, topics.first()))
-                }
-                None => (Settings::default(), None),
-            };
-            admin.create(&topic, role, &main, replicas.and_then(Replicas::for_copies)).await?;
-            self.until_exists(&topic, role, true).await?;
-            self.clients.cluster.note_topic(&topic, Change::Created);
-        }
-        Ok(())
-    }
-
-    /// Creates a queue with its [marker](super::keyed). The marker comes first, so that no source finds a new topic without it.
-    async fn create_keyed(&self, queue: &str) -> Result<()> {
-        let topic = topic_of(queue)?;
-        let refusal = match self.create_marker(&marker_of(topic)).await {
-            Err(error) if error.kind() == ErrorKind::Refused => Some(error),
-            created => created.map(|()| None)?,
-        };
-        self.create(queue).await?;
-        self.clients.keyed.insert(topic);
-        if let Some(error) = refusal {
-            tracing::warn!(
-                target: LOG, topic, error = %Escaped(Chain(&error)),
-                "consumers in programs that do not call `create_keyed_queue` may not keep the order of this topic, \
-                 because its marker topic is missing or hidden; create the marker, and grant `Describe` on it (see \
-                 `docs/brokers/kafka.md`)"
-            );
-        }
-        Ok(())
-    }
-
-    async fn create_marker(&self, marker: &str) -> Result<()> {
-        if !self.clients.cluster.is_recent(marker, Change::Deleted) && self.exists(marker, Role::Main).await?
-        {
-            return Ok(());
-        }
-        self.clients.admin().await?.create_marker(marker).await?;
-        self.until_exists(marker, Role::Main, true).await?;
-        self.clients.cluster.note_topic(marker, Change::Created);
-        Ok(())
-    }
-
-    /// Returns the marker of a topic, if the user can see that it has one.
-    async fn find_marker(&self, topic: &str) -> Result<Option<String>> {
-        let marker = marker_of(topic);
-        let exists = unless_missing(self.exists(&marker, Role::Main).await)?;
-        Ok((exists == Some(true)).then_some(marker))
-    }
-
-    async fn delete(&self, queue: &str) -> Result<()> {
-        let mut topics = self.managed_topics(queue)?;
-        topics.retain(|(_, role)| match role {
-            Role::Main => true,
-            // Other queues may share a topic that the user has named.
-            Role::Retries => self.names().retry_topic.is_none(),
-            Role::DeadLetters => is_dead_letter_queue(queue) || queue.contains('@'),
-        });
-        if let Some((main, Role::Main)) = topics.first().cloned() {
-            self.clients.keyed.remove(&main);
-            topics.extend(self.find_marker(&main).await?.map(|marker| (marker, Role::Main)));
-        }
-        let admin = self.clients.admin().await?;
-        for (topic, role) in topics {
-            admin.delete(&topic, role).await?;
-            self.clients.cluster.note_topic(&topic, Change::Deleted);
-            self.until_exists(&topic, role, false).await?;
-        }
-        Ok(())
     }
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
@@ -334,7 +207,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             match Selection::read(queue)? {
                 Selection::List(queues) => {
-                    queues.iter().try_for_each(|queue| self.managed_topics(queue).map(drop))
+                    queues.iter().try_for_each(|queue| self.lifecycle().managed_topics(queue).map(drop))
                 }
                 Selection::Pattern(_) => Ok(()),
             }
@@ -346,7 +219,7 @@ impl Backend for Kafka {
             self.check_queue_name(queue).await?;
             self.warn_of_namesake(queue).await;
             for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
-                self.create(&queue).await?;
+                self.lifecycle().create(&queue).await?;
             }
             Ok(())
         })
@@ -361,7 +234,7 @@ impl Backend for Kafka {
             BrokerKind::KAFKA.keying.check_creation(queue, max_per_key)?;
             self.check_queue_name(queue).await?;
             for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
-                self.create_keyed(&queue).await?;
+                self.lifecycle().create_keyed(&queue).await?;
             }
             Ok(Some(1))
         })
@@ -378,7 +251,7 @@ impl Backend for Kafka {
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.warn_of_namesake(queue).await;
-            self.delete(queue).await
+            self.lifecycle().delete(queue).await
         })
     }
 
@@ -473,13 +346,5 @@ impl Backend for Kafka {
         Box::pin(async move {
             self.clients.close().await;
         })
-    }
-}
-
-/// Returns `None` if the topic for retries or a permission for it is missing. Its source does without them.
-fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if is_missing(&error) => Ok(None),
-        result => result.map(Some),
     }
 }

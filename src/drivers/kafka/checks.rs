@@ -10,7 +10,7 @@ use rdkafka::producer::Producer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{MAX_BYTES, Settings};
+use super::admin::{MAX_BYTES, SETTINGS_LIMIT, Settings};
 use super::browse::Reader;
 use super::clients::Clients;
 use super::connection::{partitions, persist};
@@ -25,9 +25,6 @@ use super::replicas::warn_of_replicas;
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-/// The time limit for reading settings. They only cause warnings, and some compatible brokers never send them.
-const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
 
 const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
     `SourceOptions::with_dead_letter_broker`";
@@ -61,6 +58,14 @@ pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused)
 }
 
+/// Returns `None` if the topic for retries or a permission for it is missing. Its source does without them.
+pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if is_missing(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Returns one error for everything that is missing, so that the user can fix it in one step.
 ///
 /// A source can do without the topic for retries, so the result has its errors.
@@ -86,7 +91,7 @@ pub(super) async fn inspect(
         dead_letters.as_ref().is_err_and(is_missing) && rights.is_some() && elsewhere.is_none();
     needed.extend(dead_letters.err().into_iter().chain(rights.as_ref().and_then(RetryRights::unknown)));
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
-        warn_of_settings(clients, destinations, rights.as_ref()).await?;
+        check_settings(clients, destinations, rights.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;
         find_session_timeouts(clients, topics).await?;
         return Ok(rights);
@@ -222,7 +227,8 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
     }
 }
 
-async fn warn_of_settings(
+/// Fits the delays to the retention of the retry topic, and warns of the risks that remain.
+async fn check_settings(
     clients: &Arc<Clients>,
     destinations: &Destinations,
     rights: Option<&RetryRights>,
@@ -240,6 +246,11 @@ async fn warn_of_settings(
     let all = within(&SystemClock, SETTINGS_LIMIT, all).await.unwrap_or_default();
     let Some((main, others)) = all.split_first() else { return Ok(()) };
     for (topic, settings) in copies.into_iter().zip(others) {
+        if topic.role == Role::Retries
+            && let Some(millis) = limit(settings, "retention.ms")
+        {
+            destinations.fit_delays_to(Duration::from_millis(millis.unsigned_abs()));
+        }
         for risk in risks(topic.role, settings, main) {
             tracing::warn!(target: LOG, topic = topic.name, "{}", Escaped(&risk));
         }
@@ -247,10 +258,14 @@ async fn warn_of_settings(
     Ok(())
 }
 
-fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+/// Returns `retention.ms` or `retention.bytes`, if the topic deletes records at that limit.
+fn limit(settings: &Settings, name: &str) -> Option<i64> {
     let deletes = settings.0.get("cleanup.policy").is_some_and(|policy| policy.contains("delete"));
-    let limit = |name| settings.number(name).filter(|limit| deletes && *limit >= 0);
-    let (age, size) = (limit("retention.ms"), limit("retention.bytes"));
+    settings.number(name).filter(|limit| deletes && *limit >= 0)
+}
+
+fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+    let (age, size) = (limit(settings, "retention.ms"), limit(settings, "retention.bytes"));
     let risks = [
         (
             settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),

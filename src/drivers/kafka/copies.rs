@@ -1,12 +1,11 @@
 //! Writes retries and dead letters.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::LOG;
 use super::connection::Cluster;
 use super::message::Outgoing;
 use super::names::{Role, Topic};
@@ -29,7 +28,6 @@ pub(super) const CLASSES: i32 = CLASS_LIMITS.len() as i32 + 1;
 pub(super) struct Copies {
     pub(super) producer: Producer,
     turn: AtomicU32,
-    shortened_delay: Once,
 }
 
 impl Copies {
@@ -37,21 +35,12 @@ impl Copies {
         Self {
             producer: Producer::new(cluster, "retry", LIMIT, cluster.options.copier()),
             turn: AtomicU32::new(0),
-            shortened_delay: Once::new(),
         }
     }
 
+    /// Stores a copy. Its `delay` must not exceed [`LONGEST_DELAY`].
     pub(super) async fn write(&self, topic: &Topic, message: &Message, delay: Duration) -> Result<()> {
-        if delay > LONGEST_DELAY {
-            self.shortened_delay.call_once(|| {
-                tracing::warn!(
-                    target: LOG, topic = topic.name,
-                    "a message will be retried earlier than requested, because windlass limits a retry delay \
-                     to 7 days on Kafka; use shorter delays"
-                );
-            });
-        }
-        let due = (!delay.is_zero()).then(|| SystemClock.wall() + delay.min(LONGEST_DELAY));
+        let due = (!delay.is_zero()).then(|| SystemClock.wall() + delay);
         let choose = |partitions| match topic.role {
             // Redriven records keep their order.
             Role::Retries if message.is_copy() => Some(0),

@@ -1,11 +1,12 @@
 //! Stores the retries and the dead letters of one queue, in the places that its source may use.
 
-use std::sync::Weak;
+use std::sync::{Once, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::copies::Copies;
+use super::LOG;
+use super::copies::{Copies, LONGEST_DELAY};
 use super::feed::Token;
 use super::names::{Role, Topic, Topics};
 use super::retries::Retries;
@@ -32,6 +33,9 @@ pub(super) struct Destinations {
     pub(super) refusal: Mutex<Option<Error>>,
     /// The reader of the retries.
     pub(super) retries: Mutex<Weak<Retries>>,
+    /// The longest time for which a retry can safely wait in its topic.
+    longest_delay: Mutex<Duration>,
+    shortened_delay: Once,
 }
 
 /// A queue of another broker.
@@ -52,7 +56,28 @@ impl Destinations {
             discards: options.discard_dead_letters,
             refusal: Mutex::default(),
             retries: Mutex::default(),
+            longest_delay: Mutex::new(LONGEST_DELAY),
+            shortened_delay: Once::new(),
         }
+    }
+
+    /// Makes each retry due while half of the retention of its topic is left for reading it.
+    pub(super) fn fit_delays_to(&self, retention: Duration) {
+        *self.longest_delay.lock() = LONGEST_DELAY.min(retention / 2);
+    }
+
+    fn shorten(&self, delay: Duration) -> Duration {
+        let limit = *self.longest_delay.lock();
+        if delay > limit {
+            self.shortened_delay.call_once(|| {
+                tracing::warn!(
+                    target: LOG, topic = self.topics.retries().name, ?limit,
+                    "a message will be retried earlier than requested, because a retry can wait for at most 7 \
+                     days on Kafka, and for half of the retry topic's `retention.ms`; use shorter delays"
+                );
+            });
+        }
+        delay.min(limit)
     }
 
     /// Returns true if dead letters go to a topic of this cluster.
@@ -91,7 +116,7 @@ impl Destinations {
         let refusal = self.refusal.lock().clone();
         let written = match refusal {
             Some(refusal) => Err(refusal),
-            None => copies.write(topic, &message.with_error_header(), delay).await,
+            None => copies.write(topic, &message.with_error_header(), self.shorten(delay)).await,
         };
         written.map_err(|error| match error.kind() {
             ErrorKind::NotFound if *role == Role::Retries => {

@@ -9,7 +9,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::types::RDKafkaConfRes;
 
 use super::names::{Names, Role, Topic, check_topic};
-use super::{LOG, signals};
+use super::signals;
 use crate::connection::{Tls, Verify};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
@@ -198,7 +198,7 @@ impl Options {
             is_latest_per_partition,
             sasl,
             publish_limit: endpoint.publish_timeout.unwrap_or(REQUEST_LIMIT),
-            revoke_limit: fit_revoke_limit(revoke_limit.map(Duration::from_millis), &mut client),
+            revoke_limit: fit_revoke_limit(revoke_limit.map(Duration::from_millis), &mut client)?,
             commit_interval,
             max_members,
             client,
@@ -368,7 +368,7 @@ fn millis(config: &ClientConfig, name: &str) -> Option<Duration> {
 }
 
 /// Returns a time for handlers that ends before the group gives their partitions to another member.
-fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Duration {
+fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Result<Duration> {
     let wanted = chosen.unwrap_or(REVOKE_LIMIT);
     let needed = wanted.saturating_add(REBALANCE_MARGIN);
     if needed > REBALANCE_LIMIT {
@@ -377,13 +377,13 @@ fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Dura
     let all = millis(config, MAX_POLL).unwrap_or(REBALANCE_LIMIT);
     let limit = wanted.min(all - REBALANCE_MARGIN.min(all / 2));
     if chosen.is_some_and(|chosen| limit < chosen) {
-        tracing::warn!(
-            target: LOG, ?limit,
-            "a rebalance will cancel running handlers sooner than `revoke_timeout_ms` specifies, because \
-             `max.poll.interval.ms` is too low; raise or remove `max.poll.interval.ms`"
-        );
+        return Err(invalid(format!(
+            "`revoke_timeout_ms` can be at most {}, because the group then stops waiting for this member; \
+             lower it, or raise `{MAX_POLL}`",
+            limit.as_millis()
+        )));
     }
-    limit
+    Ok(limit)
 }
 
 fn usual_name(name: &str) -> &str {
@@ -501,11 +501,12 @@ fn the_wait_for_handlers_ends_before_that_of_the_group() {
         if let Some(max_poll) = max_poll {
             config.set(MAX_POLL, max_poll);
         }
-        let limit = fit_revoke_limit(chosen.map(Duration::from_secs), &mut config);
-        (limit.as_secs(), millis(&config, MAX_POLL).map(|all| all.as_secs()))
+        let limit = fit_revoke_limit(chosen.map(Duration::from_secs), &mut config).ok()?;
+        Some((limit.as_secs(), millis(&config, MAX_POLL).map(|all| all.as_secs())))
     };
-    assert_eq!(fit(None, None), (30, None));
-    assert_eq!(fit(Some(600), None), (600, Some(605)));
-    assert_eq!(fit(Some(600), Some("60000")), (55, Some(60)));
-    assert_eq!(fit(None, Some("6000")), (3, Some(6)));
+    assert_eq!(fit(None, None), Some((30, None)));
+    assert_eq!(fit(Some(600), None), Some((600, Some(605))));
+    assert_eq!(fit(Some(55), Some("60000")), Some((55, Some(60))));
+    assert_eq!(fit(Some(600), Some("60000")), None);
+    assert_eq!(fit(None, Some("6000")), Some((3, Some(6))));
 }

@@ -3,6 +3,8 @@
 //! It is slow to free memory on another thread than the one that allocated it, because both then need the same lock of the
 //! allocator. So the polling thread creates no messages, and writes many small records into one block.
 
+use std::borrow::Cow;
+use std::ffi::CStr;
 use std::iter::from_fn;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -10,7 +12,6 @@ use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 use smallvec::SmallVec;
 
-use super::LOG;
 use super::native::raw_headers;
 
 /// The length that stands for null. No field of a record has 4 GiB.
@@ -51,7 +52,9 @@ impl Block {
 impl Packed {
     /// Copies a record. A small one goes into `block`, if there is one.
     pub(super) fn new(record: &BorrowedMessage<'_>, block: Option<&mut Block>) -> Self {
-        let fields = pack([record.key(), record.payload()], &headers(record), block);
+        let headers: SmallVec<_, 4> =
+            raw_headers(record).map(|(name, value)| (header_name(name), value)).collect();
+        let fields = pack([record.key(), record.payload()], &headers, block);
         let (partition, offset, timestamp) =
             (record.partition(), record.offset(), record.timestamp().to_millis());
         Self { partition, offset, timestamp, fields }
@@ -93,8 +96,12 @@ impl Packed {
     }
 }
 
-fn pack(key_and_value: [Option<&[u8]>; 2], headers: &[RawHeader<'_>], block: Option<&mut Block>) -> Bytes {
-    let in_headers = headers.iter().flat_map(|(name, value)| [Some(name.as_bytes()), *value]);
+fn pack(
+    key_and_value: [Option<&[u8]>; 2],
+    headers: &[(impl AsRef<str>, Option<&[u8]>)],
+    block: Option<&mut Block>,
+) -> Bytes {
+    let in_headers = headers.iter().flat_map(|(name, value)| [Some(name.as_ref().as_bytes()), *value]);
     let fields = key_and_value.into_iter().chain(in_headers);
     let size = fields.clone().map(|field| size_of::<u32>() + field.map_or(0, <[u8]>::len)).sum();
     let write = |buffer: &mut BytesMut| {
@@ -110,19 +117,9 @@ fn pack(key_and_value: [Option<&[u8]>; 2], headers: &[RawHeader<'_>], block: Opt
     }
 }
 
-fn headers<'a>(record: &'a BorrowedMessage<'_>) -> SmallVec<RawHeader<'a>, 4> {
-    let mut headers = SmallVec::new();
-    for (name, value) in raw_headers(record) {
-        match name.to_str() {
-            Ok(name) => headers.push((name, value)),
-            Err(_) => tracing::warn!(
-                target: LOG, topic = record.topic(), partition = record.partition(), offset = record.offset(),
-                "a record is being delivered without one of its headers, because the header's name is not \
-                 valid UTF-8; if you need that header, rename it in the producer"
-            ),
-        }
-    }
-    headers
+/// Returns the name of a header. One that is not UTF-8 gets escapes such as `\xff`.
+fn header_name(name: &CStr) -> Cow<'_, str> {
+    name.to_str().map_or_else(|_| name.to_bytes().escape_ascii().to_string().into(), Cow::Borrowed)
 }
 
 #[test]
@@ -139,4 +136,9 @@ fn records_of_all_sizes_stay_intact_and_no_body_keeps_a_block() {
         assert_eq!(body, value);
         assert!(body.is_unique() || record.size() > SMALL);
     }
+}
+
+#[test]
+fn a_header_name_that_is_not_utf_8_is_escaped() {
+    assert_eq!([c"größe", c"gr\xf6\xdfe"].map(header_name), ["größe", r"gr\xf6\xdfe"]);
 }

@@ -214,6 +214,20 @@ impl Producer {
         listed.await
     }
 
+    /// Returns the id of a broker that is up. Asks about `topic`, because the list of all topics could have megabytes.
+    pub(super) async fn any_broker(&self, topic: &str) -> Result<Option<i32>> {
+        let connection = self.connection.get().await?;
+        let (client, topic) = (connection.client()?, topic.to_owned());
+        let found = connection.context.cluster.threads.call(move |stop| {
+            let request = Request::new("find broker", "Describe", &topic, Role::Main);
+            let ask = |limit| {
+                client.client().fetch_metadata(Some(&topic), limit).map_err(|error| request.failed(error))
+            };
+            Ok(persist(stop, ask)?.brokers().first().map(|broker| broker.id()))
+        });
+        found.await
+    }
+
     pub(super) fn forget(&self, topic: &str) {
         if let Some(connection) = self.connection.current() {
             *connection.destination(topic).partitions.lock() = None;

@@ -48,6 +48,8 @@ async fn a_topic_is_keyed_from_the_call_until_it_is_deleted() {
     other_group.create_queue(queue).await.unwrap();
     assert!(keeps_order(&other_group, queue).await);
 
+    // The other group must have read everything.
+    kafka.commit("marked-other", queue, 3, "");
     owner.delete_queue(queue).await.unwrap();
     owner.create_queue(queue).await.unwrap();
     assert!(!keeps_order(&owner, queue).await);

@@ -12,6 +12,7 @@ mod coordinators;
 mod copies;
 mod corruption;
 mod dead_letters;
+mod deletion;
 mod exit;
 mod faults;
 mod foreign;

@@ -230,16 +230,14 @@ async fn a_partition_that_stays_goes_on_while_another_waits_for_its_handler_with
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_ends_before_the_group_stops_waiting_for_its_member() {
-    let (kafka, queue, logs) = (Kafka::shared().await, "hasty", Logs::default());
-    let _guard = log_to(logs.clone());
+    let (kafka, queue) = (Kafka::shared().await, "hasty");
     kafka.queue(queue, 1).await.publish(queue, "0").await.unwrap();
     let open = async |name: &str| {
-        let times = "session.timeout.ms=6000&max.poll.interval.ms=6000&revoke_timeout_ms=250000";
+        let times = "session.timeout.ms=6000&max.poll.interval.ms=6000";
         let settings = format!("{queue}&{times}&partition.assignment.strategy=range&client.id={name}");
         kafka.open(&settings).await.source(queue).await.unwrap()
     };
     let old = open("b").await;
-    assert_eq!(logs.count("raise or remove `max.poll.interval.ms`"), 1);
     let running = receive(&old).await.receipt;
     let new = open("a").await;
     assert_eq!(receive(&new).await.message.unsettled_deliveries(), 0);

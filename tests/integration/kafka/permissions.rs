@@ -13,7 +13,7 @@ use crate::support::{Logs, bounded, log_to, receive, until};
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Leaves out the warning of the first producer on a broker that has just started.
-fn warnings(logs: &Logs) -> Vec<String> {
+pub(crate) fn warnings(logs: &Logs) -> Vec<String> {
     let is_warning = |line: &&str| line.starts_with("WARN") && !line.contains("Coordinator load in progress");
     logs.text().lines().filter(is_warning).map(Into::into).collect()
 }
@@ -52,7 +52,10 @@ async fn the_permissions_of_the_table_suffice_and_cause_no_warning() {
     // The only warning is the caveat of a redrive.
     assert_eq!(warnings(&logs).len(), logs.count("go to this group's retry topic"), "{}", logs.text());
 
-    user("remover", &["Delete topic *"]).await.delete_queue("orders").await.unwrap();
+    let remover = user("remover", &["Delete topic *", "Describe group billing"]).await;
+    assert_fails(remover.delete_queue("orders").await, Refused, "grant `Describe` on all groups");
+    secured.run("allow remover Describe group *");
+    remover.delete_queue("orders").await.unwrap();
 }
 
 #[tokio::test]

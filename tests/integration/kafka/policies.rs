@@ -1,15 +1,18 @@
 //! A cluster whose policy caps the settings of new topics. `TopicPolicy.java` reads the caps from the name of a topic.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use futures::future::{join_all, try_join_all};
 use rdkafka::admin::{AdminOptions, ResourceSpecifier};
 use tokio::sync::OnceCell;
+use windlass::clock::{Clock, SystemClock};
 use windlass::source::Nack;
 use windlass::{ErrorKind, Message};
 
-use crate::ack_next;
 use crate::foreign::noise;
 use crate::support::kafka::Kafka;
 use crate::support::{Logs, Ports, log_to, receive};
+use crate::{ack_next, java};
 
 const SIZE: &str = "max.message.bytes";
 const AGE: &str = "retention.ms";
@@ -105,6 +108,28 @@ async fn a_record_at_the_cap_is_retried_and_stays_in_its_queue_if_its_dead_lette
 
     let restarted = broker.source("8mib-brim").await.unwrap();
     assert!(*ack_next(&restarted).await.body() == body);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_is_due_before_a_short_retention_deletes_it() {
+    let (kafka, logs) = (Kafka::shared().await, Logs::default());
+    let _guard = log_to(logs.clone());
+    kafka.create_topic("fleeting.fleeting.retry", 1, &[(AGE, "7200000")]).await;
+    let broker = kafka.queue("fleeting", 1).await;
+    broker.publish("fleeting", "lamp").await.unwrap();
+    let source = broker.source("fleeting").await.unwrap();
+
+    source
+        .nack(receive(&source).await.receipt, Nack::retry_after(Duration::from_hours(24), "test"))
+        .await
+        .unwrap();
+
+    let retry = java::read("fleeting.fleeting.retry").await.remove(0);
+    let due = retry.headers.into_iter().find(|(name, _)| name == "windlass-due").unwrap().1.unwrap();
+    let due = UNIX_EPOCH + Duration::from_millis(str::from_utf8(&due).unwrap().parse().unwrap());
+    let left = due.duration_since(SystemClock.wall()).unwrap();
+    assert!((Duration::from_mins(50)..=Duration::from_mins(61)).contains(&left), "{left:?}");
+    assert_eq!(logs.count("retried earlier than requested"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ async fn a_delay_above_seven_days_causes_one_warning() {
     for (days, warnings) in [(7, 0), (8, 1), (30, 1)] {
         let nack = Nack::retry_after(Duration::from_secs(days * 86_400), "test");
         source.nack(receive(&source).await.receipt, nack).await.unwrap();
-        assert_eq!(logs.count("delay to 7 days"), warnings, "{days} days: {}", logs.text());
+        assert_eq!(logs.count("at most 7 days"), warnings, "{days} days: {}", logs.text());
     }
     source.close().await.unwrap();
 }

@@ -33,6 +33,7 @@ async fn a_wrong_or_unsafe_setting_is_refused_without_its_value() {
         ("ssl.key.pem=s3cr3t", "ssl.key.pem"),
         ("linger.ms=s3cr3t", "`linger.ms` must be"),
         ("lingerms=s3cr3t", "`lingerms` is unknown"),
+        ("revoke_timeout_ms=250000&max.poll.interval.ms=6000", "`revoke_timeout_ms` can be at most 3000"),
         ("max.in.flight=6", "enable.idempotence"),
         ("linger.ms=500&publish_timeout_ms=400", "`publish_timeout_ms` must be greater"),
     ] {
