@@ -8,6 +8,8 @@ mod browse;
 mod checks;
 mod connection;
 mod copy;
+mod creation;
+mod deduplication;
 mod deliveries;
 mod driver;
 mod envelope;

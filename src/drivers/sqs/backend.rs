@@ -4,17 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use aws_sdk_sqs::error::ProvideErrorMetadata;
-use aws_sdk_sqs::types::QueueAttributeName;
 use futures::future::BoxFuture;
 
 use super::browse::{self, SHORTEST_LEASE};
 use super::checks::{Checks, check_looking};
 use super::connection::{Connection, Effect};
 use super::copy;
+use super::creation::{self, CREATE};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
-use super::errors::is_denial;
+use super::errors::{is_absent, is_denial, is_out_of_reach};
 use super::names::Name;
 use super::publisher::{Features, Publisher};
 use super::purge::purge;
@@ -25,22 +24,12 @@ use crate::broker::{
     Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats, Survey, View,
     Visitor,
 };
-use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions};
-
-/// The time for which SQS keeps a message, in seconds: 14 days, the longest.
-const RETENTION: &str = "1209600";
-
-const CREATE: &str = "create queue";
-
-/// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
-const NAME_LIMIT: Duration = Duration::from_secs(75);
-const NAME_PAUSE: Duration = Duration::from_secs(3);
 
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
@@ -65,68 +54,6 @@ impl SqsBackend {
         let (receiver, publisher) = (Receiver::new(&queue, self.lease, options), Arc::clone(&self.publisher));
         let has_shortened_delay = AtomicBool::new(false);
         Deliveries { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
-    }
-
-    /// Sends `CreateQueue`, and waits until the queue can be used.
-    async fn request_creation(&self, queue: &str) -> Result<()> {
-        let (name, end) = (Name::new(queue), SystemClock.now() + NAME_LIMIT);
-        let create = || {
-            self.connection.call(CREATE, queue, Effect::Idempotent, |client| {
-                let request = client.create_queue().queue_name(name.native());
-                let mut request = request.attributes(QueueAttributeName::MessageRetentionPeriod, RETENTION);
-                if name.is_fifo() {
-                    request = request.attributes(QueueAttributeName::FifoQueue, "true");
-                }
-                async move {
-                    let Err(error) = request.send().await else { return Ok(true) };
-                    match error.code().unwrap_or_default() {
-                        // The queue has other settings. Consumers can work with all of them.
-                        code if code.ends_with("Exists") => Ok(true),
-                        code if code.ends_with("DeletedRecently") && SystemClock.now() < end => Ok(false),
-                        _ => Err(error),
-                    }
-                }
-            })
-        };
-        let mut is_created = create().await?;
-        if !is_created {
-            tracing::warn!(
-                target: "windlass::sqs", queue,
-                "a queue with this name was deleted recently; waiting up to a minute until SQS allows it to \
-                 be created again"
-            );
-        }
-        while !is_created {
-            SystemClock.sleep(NAME_PAUSE).await;
-            is_created = create().await?;
-        }
-        self.connection.note_creation(queue, true);
-        // Other processes do not know that the queue is new.
-        match self.connection.find_url(CREATE, queue).await {
-            Err(error) if !is_out_of_reach(&error) => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Creates a queue, or accepts the one that exists.
-    async fn create(&self, queue: &str) -> Result<()> {
-        let name = Name::new(queue);
-        let refusal = if name.is_plain() {
-            match Box::pin(self.request_creation(queue)).await {
-                Err(error) if is_denial(&error) => error,
-                created => return created,
-            }
-        } else {
-            // `CreateQueue` takes no account, so it could create the queue in the wrong one.
-            let text = format!(
-                "queue \"{}\" does not exist, and cannot be created from a URL or ARN; create it by name in \
-                 its own AWS account",
-                name.native()
-            );
-            Error::new(ErrorKind::Invalid, CREATE).with_message(text)
-        };
-        let found = self.connection.find_url(CREATE, queue).await;
-        found.map(drop).map_err(|error| if is_out_of_reach(&error) { refusal } else { error })
     }
 
     /// Returns true if the queue exists, and SQS moves its dead letters to a queue of any name.
@@ -208,8 +135,8 @@ impl Backend for SqsBackend {
             }
             targets::refuse_native_name(CREATE, queue)?;
             // If only the longer name of the dead-letter queue is refused, no queue is created.
-            self.create(&dead_letter_queue(queue)).await?;
-            self.create(queue).await
+            creation::create(&self.connection, &dead_letter_queue(queue)).await?;
+            creation::create(&self.connection, queue).await
         })
     }
 
@@ -243,7 +170,7 @@ impl Backend for SqsBackend {
                 deleted.await
             };
             match deleted.await {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                Err(error) if is_absent(&error) => Ok(()),
                 deleted => deleted.map(drop),
             }
         })
@@ -277,10 +204,11 @@ impl Backend for SqsBackend {
             let queue = Queue::find(&self.connection, "browse", queue).await?;
             let settings = queue.settings().await?;
             check_looking(&queue, &settings.policy)?;
+            let expected = (settings.policy != Policy::Unknown).then_some(settings.ready);
             let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
             let mut deliveries = Deliveries { only_reads: true, ..deliveries };
             deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
-            browse::scan(&deliveries, visitor).await
+            browse::scan(&deliveries, visitor, expected).await
         })
     }
 
@@ -308,8 +236,4 @@ impl Backend for SqsBackend {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move { self.connection.close() })
     }
-}
-
-fn is_out_of_reach(error: &Error) -> bool {
-    error.kind() == ErrorKind::NotFound || is_denial(error)
 }

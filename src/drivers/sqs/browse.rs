@@ -22,6 +22,11 @@ pub(super) const SHORTEST_LEASE: Duration = Duration::from_secs(30);
 /// The number of receives that a scan runs at once.
 const MAX_RECEIVES: usize = 32;
 
+/// The number of empty rounds in a row that end a scan which has fewer messages than SQS has counted.
+///
+/// Even a long poll can be empty by mistake. But the count is approximate, and a consumer may have taken the rest.
+const MAX_EMPTY_ROUNDS: u32 = 3;
+
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     let (mut queues, mut page) = (Vec::new(), None);
     loop {
@@ -41,58 +46,64 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     }
 }
 
-/// Receives each message once, and then returns all of them to the queue.
-pub(super) async fn scan(deliveries: &Deliveries, visitor: Visitor<'_>) -> Result<()> {
+/// Receives each message once, and then returns all of them to the queue. `expected` is the count of SQS, if it is known.
+pub(super) async fn scan(deliveries: &Deliveries, visitor: Visitor<'_>, expected: Option<u64>) -> Result<()> {
     let mut held = Vec::new();
-    let received = receive_all(deliveries, visitor, &mut held).await;
+    let received = receive_all(deliveries, visitor, expected, &mut held).await;
     received.and(deliveries.requeue(held.into_iter().map(|(token, _)| token)).await)
 }
 
 async fn receive_all(
     deliveries: &Deliveries,
     mut visitor: Visitor<'_>,
+    expected: Option<u64>,
     held: &mut Vec<(Token, Action)>,
 ) -> Result<()> {
-    let (lease, mut renewed_at, mut width) = (deliveries.receiver.lease, SystemClock.now(), 1);
+    let (lease, mut renewed_at) = (deliveries.receiver.lease, SystemClock.now());
+    let (mut width, mut empty_rounds) = (1, 0);
     while visitor.wanted() > 0 {
         if SystemClock.now() - renewed_at > lease / 3 {
             deliveries.settle_all(held).await?.into_iter().collect::<Result<()>>()?;
             check_leases(SystemClock.now() - renewed_at, lease)?;
             renewed_at = SystemClock.now();
         }
-        if deliveries.queue.name().is_fifo() {
+        let Round { messages, result, are_all_busy } = if deliveries.queue.name().is_fifo() {
             let (messages, result) = gather(deliveries, visitor.left()).await;
-            let has_ended = messages.is_empty();
-            for (message, token) in messages {
-                held.push((token, Action::Extend));
-                visitor.visit(message);
-            }
-            result?;
-            if has_ended {
-                break;
-            }
-            continue;
-        }
-        let wanted = visitor.wanted().min(width * BATCH);
-        let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
-        let (before, mut result, mut are_all_busy) = (held.len(), Ok(()), true);
-        for reply in join_all(receives).await {
-            are_all_busy &= reply.as_ref().is_ok_and(|messages| !messages.is_empty());
-            result = result.and(reply.map(|messages| {
-                for (message, token) in messages {
-                    held.push((token, Action::Extend));
-                    visitor.visit(message);
-                }
-            }));
+            Round { messages, result, are_all_busy: false }
+        } else {
+            receive_round(deliveries, visitor.wanted().min(width * BATCH)).await
+        };
+        empty_rounds = if messages.is_empty() { empty_rounds + 1 } else { 0 };
+        for (message, token) in messages {
+            held.push((token, Action::Extend));
+            visitor.visit(message);
         }
         result?;
-        if held.len() == before {
+        let has_all = expected.is_some_and(|count| held.len() as u64 >= count);
+        if empty_rounds >= if has_all { 1 } else { MAX_EMPTY_ROUNDS } {
             break;
         }
         // Each receive that finds nothing waits, so a short queue is read by one at a time.
         width = if are_all_busy { (held.len() / (4 * BATCH)).clamp(1, MAX_RECEIVES) } else { 1 };
     }
     Ok(())
+}
+
+/// The outcome of several receives. The messages of the others must be returned even if one has failed.
+struct Round {
+    messages: Vec<(Message, Token)>,
+    result: Result<()>,
+    are_all_busy: bool,
+}
+
+async fn receive_round(deliveries: &Deliveries, wanted: usize) -> Round {
+    let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
+    let (mut messages, mut result, mut are_all_busy) = (Vec::new(), Ok(()), true);
+    for reply in join_all(receives).await {
+        are_all_busy &= reply.as_ref().is_ok_and(|found| !found.is_empty());
+        result = result.and(reply.map(|found| messages.extend(found)));
+    }
+    Round { messages, result, are_all_busy }
 }
 
 async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {

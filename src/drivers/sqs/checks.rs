@@ -120,7 +120,7 @@ impl Checks {
         let settings = if is_blind { Settings { ready: 0, ..before.settings.clone() } } else { found };
         let mut targets = before.targets.clone();
         if is_first || settings.policy != before.settings.policy || self.doubts_targets.load(Relaxed) {
-            targets = Targets::choose(queue, &settings.policy, &self.options).await?;
+            targets = Targets::choose(queue, &settings.policy, &self.options, is_first).await?;
             self.doubts_targets.store(false, Relaxed);
         }
         Ok(Known { settings, targets, is_blind })

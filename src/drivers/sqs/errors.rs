@@ -16,6 +16,16 @@ pub(super) fn is_denial(error: &Error) -> bool {
     error.kind() == ErrorKind::Refused && !error.is_transient()
 }
 
+/// Returns true if SQS has said that a queue does not exist, and not that it may only be hidden.
+pub(super) fn is_absent(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound && !error.is_for_missing_permission()
+}
+
+/// Returns true if a queue or a permission is missing.
+pub(super) fn is_out_of_reach(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound || is_denial(error)
+}
+
 /// Returns true if the same request may succeed in a moment.
 pub(super) fn is_brief(error: &Error) -> bool {
     error.is_transient() && error.kind() != ErrorKind::NotFound
@@ -76,13 +86,29 @@ pub(super) fn of_reply(
         (kind, kind.is_transient(), "")
     });
     let text = match code {
-        _ if kind == ErrorKind::NotFound => return missing(operation, queue),
+        Some(code) if kind == ErrorKind::NotFound => return not_found(operation, queue, code, message),
         Some(code) => format!("{code}: {}{fix}", without_identity(message.unwrap_or_default())),
         None => {
             format!("the response (HTTP status {status}) is not from SQS; check the endpoint and the proxy")
         }
     };
     Error::new(kind, operation).with_transient(is_transient).with_message(text).with_context("queue", queue)
+}
+
+/// Returns the error for a queue that is missing, or may be.
+///
+/// SQS [uses the same code](https://github.com/spring-attic/spring-cloud-aws/pull/417) for a role that may not see the
+/// queue. Only its text then mentions access.
+fn not_found(operation: &'static str, queue: &str, code: &str, message: Option<&str>) -> Error {
+    let Some(message) = message.filter(|text| text.contains("have access")) else {
+        return missing(operation, queue);
+    };
+    let text = format!(
+        "queue \"{queue}\" is missing or hidden ({code}: {}); if it exists, allow `sqs:GetQueueUrl` on it, and \
+         the other actions in `docs/brokers/sqs.md`",
+        without_identity(message)
+    );
+    Error::new(ErrorKind::NotFound, operation).with_message(text).for_missing_permission()
 }
 
 /// Returns the kind, true if the error is transient, and the fix. Many errors have another code in the older protocol.

@@ -9,6 +9,7 @@ use tokio::runtime::{self, Handle};
 use uuid::Uuid;
 
 use super::connection::{Connection, LIMIT};
+use super::deduplication::Scopes;
 use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, identifier};
 use super::names::Name;
 use super::sender::{Draft, Sender, for_caller};
@@ -16,7 +17,7 @@ use super::{Properties, copy};
 use crate::drivers::publishing::batcher::{Batcher, Item as _};
 use crate::drivers::publishing::deduplication::deduplication_id;
 use crate::drivers::publishing::size::check_size;
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, missing};
 use crate::source::DeadLetter;
@@ -40,6 +41,7 @@ pub(super) struct Publisher {
     new: Lane,
     /// Separate, so that a burst of new messages delays no settlement.
     copies: Lane,
+    scopes: Scopes,
 }
 
 /// A runtime and a queue. Runtimes share no batcher, because each can end by itself.
@@ -79,7 +81,7 @@ impl Lane {
 impl Publisher {
     pub(super) fn new(connection: &Arc<Connection>, features: Features, limit: Duration) -> Self {
         let lane = |limit| Lane { connection: Arc::clone(connection), limit, batchers: Mutex::default() };
-        Self { features, new: lane(limit), copies: lane(LIMIT) }
+        Self { features, new: lane(limit), copies: lane(LIMIT), scopes: Scopes::default() }
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
@@ -127,10 +129,15 @@ impl Publisher {
         let (is_dead, deduplication) = (is_dead_letter_queue(queue), Some(deduplication_id(key)));
         if !message.is_copy() {
             identifier(message, GROUP)?;
-        } else if message.metadata::<Properties>().is_some() {
-            return self.send_copy(&self.new, queue, message, None, is_dead, deduplication).await.map(drop);
         }
         let draft = self.draft(queue, message::body(message), message, Attributes::new(), is_dead)?;
+        // Messages without a group of their own share one, so the scope makes no difference to them.
+        if draft.group.as_deref() != Some(DEFAULT_GROUP) {
+            Box::pin(self.scopes.check(&self.new.connection, queue)).await.map_err(for_caller)?;
+        }
+        if message.is_copy() && message.metadata::<Properties>().is_some() {
+            return self.send_copy(&self.new, queue, message, None, is_dead, deduplication).await.map(drop);
+        }
         self.new.send(queue, Draft { deduplication, ..draft }).await
     }
 
@@ -141,26 +148,21 @@ impl Publisher {
         self.send_copy(&self.copies, queue, message, delay, is_dead, None).await.map(drop)
     }
 
-    /// Sends a dead letter, and warns if SQS has no room for a part of it.
+    /// Sends a dead letter, and warns if SQS has no room for its cause.
     pub(super) async fn dead_letter(&self, queue: &str, letter: &Message) -> Result<()> {
         let sent = self.send_copy(&self.copies, queue, letter, None, true, None).await;
         let sent = sent.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => missing("dead-letter", queue),
             _ => error,
         })?;
-        let text = match DeadLetter::of(&sent) {
-            None => {
+        if DeadLetter::of(&sent).is_none() {
+            let cause = DeadLetter::of(letter).map(|record| record.cause.to_string());
+            tracing::warn!(
+                target: "windlass::sqs", queue, id = letter.id(), cause,
                 "a message was dead-lettered without its cause, because it is at the SQS size or attribute \
                  limit; the cause appears only in this log line"
-            }
-            Some(_) if copy::is_full(letter) => {
-                "one attribute of a dead letter was moved into `windlass-properties`, because SQS allows \
-                 only 10 message attributes; a redrive will restore it, so no action is needed"
-            }
-            Some(_) => return Ok(()),
-        };
-        let cause = DeadLetter::of(letter).map(|record| record.cause.to_string());
-        tracing::warn!(target: "windlass::sqs", queue, id = letter.id(), cause, "{}", Escaped(&text));
+            );
+        }
         Ok(())
     }
 

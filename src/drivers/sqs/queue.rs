@@ -41,6 +41,8 @@ pub(super) struct Settings {
     pub(super) created_at: Option<u64>,
     pub(super) retention: Option<Duration>,
     pub(super) max_bytes: Option<usize>,
+    /// True if a deduplication id counts only within its message group, as in high throughput mode.
+    pub(super) deduplicates_by_group: bool,
     pub(super) ready: u64,
     pub(super) in_flight: u64,
 }
@@ -115,6 +117,9 @@ impl Queue {
             created_at: number(Attribute::CreatedTimestamp),
             retention: number(Attribute::MessageRetentionPeriod).map(Duration::from_secs),
             max_bytes: number(Attribute::MaximumMessageSize).and_then(|bytes| bytes.try_into().ok()),
+            deduplicates_by_group: all
+                .get(&Attribute::DeduplicationScope)
+                .is_some_and(|scope| scope == "messageGroup"),
             ready: number(Attribute::ApproximateNumberOfMessages).unwrap_or(0),
             in_flight: number(Attribute::ApproximateNumberOfMessagesNotVisible).unwrap_or(0),
         })

@@ -12,7 +12,7 @@ use aws_sdk_sqs::types::{
 
 use super::connection::{Connection, Effect};
 use super::deliveries::BATCH;
-use super::errors::{is_unsent, of_reply};
+use super::errors::{is_absent, is_unsent, of_reply};
 use super::message::{Attributes, incomplete, size};
 use super::names::Name;
 use super::publisher::seconds;
@@ -136,7 +136,14 @@ impl Sender {
 
 /// Returns the error that the caller of a publish gets.
 pub(super) fn for_caller(error: Error) -> Error {
-    if error.kind() == ErrorKind::NotFound { Error::new(ErrorKind::Unroutable, "publish") } else { error }
+    match error.kind() {
+        _ if is_absent(&error) => Error::new(ErrorKind::Unroutable, "publish"),
+        // The queue may exist, so a message must not be given up as unroutable.
+        ErrorKind::NotFound => Error::new(ErrorKind::Refused, "publish")
+            .with_message(error.message().unwrap_or_default())
+            .with_transient(false),
+        _ => error,
+    }
 }
 
 fn no_id() -> Error {

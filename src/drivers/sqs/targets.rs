@@ -1,9 +1,10 @@
 //! Decides which queue has the dead letters of another one.
 
+use super::creation::create_now;
 use super::errors::is_denial;
 use super::names::Name;
 use super::queue::{Policy, Queue};
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::SourceOptions;
 
@@ -20,7 +21,13 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    pub(super) async fn choose(queue: &Queue, policy: &Policy, options: &SourceOptions) -> Result<Self> {
+    /// If it `may_create`, also creates the default dead-letter queue of a queue that has no other.
+    pub(super) async fn choose(
+        queue: &Queue,
+        policy: &Policy,
+        options: &SourceOptions,
+        may_create: bool,
+    ) -> Result<Self> {
         let (name, default) = (&*queue.text, dead_letter_queue(&queue.text));
         let (first, second) = match (&options.dead_letter_queue, policy) {
             _ if options.discard_dead_letters => return Ok(Self::default()),
@@ -34,10 +41,27 @@ impl Targets {
             },
             (None, _) => (default, None),
         };
-        let exists = exists(queue, &first).await?;
+        let mut exists = exists(queue, &first).await?;
+        // Without a place, dead letters would stay in their queue until SQS deletes them.
+        let needs_default = options.dead_letter_queue.is_none() && *policy == Policy::None;
+        if may_create && needs_default && exists == Some(false) {
+            exists = Some(try_to_create(queue, &first).await?);
+        }
         let relies_on_policy =
             matches!((policy, exists), (Policy::Moves { .. }, _) | (Policy::Unknown, None | Some(false)));
         Ok(Self { first, second, relies_on_policy, is_missing: exists == Some(false) })
+    }
+}
+
+/// Returns false if SQS refuses to create the queue. The source can still handle the good messages.
+async fn try_to_create(queue: &Queue, target: &str) -> Result<bool> {
+    match Box::pin(create_now(&queue.connection, target)).await {
+        Ok(()) => Ok(true),
+        Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Invalid) => {
+            tracing::debug!(target: "windlass::sqs", queue = target, error = %Escaped(Chain(&error)), "cannot create");
+            Ok(false)
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -37,8 +37,8 @@ async fn a_refused_dead_letter_is_kept_and_moved_without_another_call() {
     let broker = broker(shared_server().await);
     let queue = new_queue(&broker, "refused").await;
     let letters = format!("{queue}.dlq");
-    broker.delete_queue(&letters).await.unwrap();
     let (consumer, calls) = count(&broker, &queue).await;
+    broker.delete_queue(&letters).await.unwrap();
     broker.publish(&queue, Message::new("poison").with_id("a")).await.unwrap();
     until("the message waits", async || broker.stats(&queue).await.unwrap().delayed == Some(1)).await;
     broker.create_queue(&queue).await.unwrap();

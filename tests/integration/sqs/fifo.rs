@@ -165,9 +165,9 @@ async fn numbers_are_groups_and_deduplication_ids() {
 async fn a_refused_dead_letter_does_not_return_to_the_handler() {
     let (broker, queue) = new_queue("held").await;
     let letters = format!("{queue}.dlq");
-    broker.delete_queue(&letters).await.unwrap();
     broker.publish(&queue, "{}").await.unwrap();
     let source = broker.source(&queue).await.unwrap();
+    broker.delete_queue(&letters).await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap_err();
     broker.create_queue(&queue).await.unwrap();
     tokio::select! {

@@ -78,6 +78,8 @@ async fn a_new_redrive_policy_moves_no_healthy_message_and_gets_the_dead_letters
         (Plain::new("edited-policy").await, Plain::new("edited-target").await, Logs::default());
     let _guard = log_to(logs.clone());
     let watched = Watched::open(&queue, &logs, |_| Rule::Pass).await;
+    // The source has created this queue, which would take precedence.
+    watched.broker.delete_queue("edited-policy.dlq").await.unwrap();
     queue.send("healthy").await;
     let held = receive(&watched.source).await;
     queue.set_policy(&target, 1).await;

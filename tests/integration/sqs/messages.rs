@@ -92,8 +92,8 @@ async fn messages_of_the_largest_size_are_dead_lettered() {
 #[tokio::test]
 async fn a_dead_letter_that_fits_nowhere_does_not_hold_up_other_messages() {
     let (broker, queue, client, url) = queue("stuck").await;
-    broker.delete_queue(&format!("{queue}.dlq")).await.unwrap();
     let source = broker.source(&queue).await.unwrap();
+    broker.delete_queue(&format!("{queue}.dlq")).await.unwrap();
     limit_size(&client, &url).await;
     client.send_message().queue_url(&url).message_body("a".repeat(LARGEST)).send().await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap_err();

@@ -5,6 +5,8 @@ use std::time::Duration;
 use windlass::broker::Once;
 use windlass::{Broker, ErrorKind, Message};
 
+use crate::gateway::{Gateway, Rule};
+use crate::plain::Plain;
 use crate::support::once_cases::{HOUR, once_tests};
 use crate::support::receive;
 use crate::{broker, shared_server};
@@ -62,4 +64,46 @@ async fn a_key_is_the_deduplication_id_also_for_a_received_message() {
         broker.publish_once(queue, delivery.message.clone(), Once::new(key, WINDOW)).await.unwrap();
     }
     assert_eq!(broker.stats(queue).await.unwrap().ready, 1);
+}
+
+#[tokio::test]
+async fn a_key_that_would_count_only_within_its_group_is_refused() {
+    let queue = Plain::new("once-high-throughput.fifo").await;
+    let gateway = Gateway::start(|call| match &*call.action {
+        "GetQueueAttributes" => {
+            Rule::edit(|reply| reply["Attributes"]["DeduplicationScope"] = "messageGroup".into())
+        }
+        _ => Rule::Pass,
+    });
+    let (broker, once) = (gateway.await.broker(), Once::new("a", WINDOW));
+    for message in
+        [Message::new("lamp").with_key("7"), Message::new("lamp").with_header("MessageGroupId", "8")]
+    {
+        let error = broker.publish_once(&queue.name, message, once.clone()).await.unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::Unsupported && error.to_string().contains("`DeduplicationScope`"),
+            "{error}"
+        );
+    }
+    // These share one group.
+    for _ in 0..2 {
+        broker.publish_once(&queue.name, "lamp", once.clone()).await.unwrap();
+    }
+    assert_eq!(queue.count().await, 1);
+}
+
+#[tokio::test]
+async fn the_scope_is_read_once_and_needs_no_permission() {
+    for (name, is_denied) in [("once-scope.fifo", false), ("once-blind.fifo", true)] {
+        let queue = Plain::new(name).await;
+        let gateway = Gateway::denying(move |call| is_denied && call.action == "GetQueueAttributes").await;
+        let broker = gateway.broker();
+        for key in ["7", "8"] {
+            broker
+                .publish_once(name, Message::new("lamp").with_key(key), Once::new("a", WINDOW))
+                .await
+                .unwrap();
+        }
+        assert_eq!((queue.count().await, gateway.calls("GetQueueAttributes").len()), (1, 1));
+    }
 }

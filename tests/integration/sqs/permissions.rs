@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 use windlass::{Broker, ErrorKind};
 
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, Rule};
 use crate::plain::Plain;
-use crate::support::receive;
+use crate::support::{Logs, log_to, receive};
+use crate::{broker, dead_letter_next, shared_server};
 
 /// Returns a broker with exactly the actions that the manual lists for a task.
 async fn allowed_to(task: &str) -> Broker {
@@ -57,4 +59,50 @@ async fn existing_queues_need_no_permission_to_create() {
     assert_eq!(broker.create_queue("not-provided").await.unwrap_err().kind(), ErrorKind::Refused);
     let elsewhere = "arn:aws:sqs:us-east-1:111111111111:not-provided";
     assert_eq!(broker.create_queue(elsewhere).await.unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[tokio::test]
+async fn a_queue_that_the_role_may_not_look_up_is_not_reported_as_missing_or_as_deleted() {
+    const TEXT: &str = "The specified queue does not exist or you do not have access to it.";
+    let queue = Plain::new("hidden").await;
+    queue.send("{}").await;
+    for code in ["AWS.SimpleQueueService.NonExistentQueue", "QueueDoesNotExist"] {
+        let gateway = Gateway::start(move |call| match &*call.action {
+            "GetQueueUrl" => Rule::Reply((400, json!({ "__type": code, "message": TEXT }).to_string())),
+            _ => Rule::Pass,
+        });
+        let broker = gateway.await.broker();
+        for (error, kind) in [
+            (broker.source("hidden").await.err().unwrap(), ErrorKind::NotFound),
+            (broker.stats("hidden").await.unwrap_err(), ErrorKind::NotFound),
+            (broker.delete_queue("hidden").await.unwrap_err(), ErrorKind::NotFound),
+            (broker.publish("hidden", "{}").await.unwrap_err(), ErrorKind::Refused),
+        ] {
+            let text = error.to_string();
+            assert!(text.contains(TEXT) && text.contains("`sqs:GetQueueUrl`"), "{text}");
+            assert!(
+                error.kind() == kind && error.is_transient() && !text.contains("create_queue"),
+                "{error:?}"
+            );
+        }
+    }
+    assert_eq!(queue.count().await, 1);
+}
+
+#[tokio::test]
+async fn a_source_creates_a_missing_dead_letter_queue_and_warns_only_if_it_may_not() {
+    let (queue, logs) = (Plain::new("placeless").await, Logs::default());
+    let _guard = log_to(logs.clone());
+    allowed_to("consume").await.source(&queue.name).await.unwrap().close().await.unwrap();
+    assert_eq!(logs.count("will stay in their original queue"), 1, "{}", logs.text());
+
+    let broker = broker(shared_server().await);
+    queue.send("{}").await;
+    dead_letter_next(broker.source(&queue.name).await).await;
+    assert_eq!((queue.count().await, broker.stats("placeless.dlq").await.unwrap().ready), (0, 1));
+    assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
+
+    let governed = Plain::with_policy("governed", &Plain::new("governed-target").await, 5).await;
+    broker.source(&governed.name).await.unwrap();
+    assert_eq!(broker.stats("governed.dlq").await.unwrap_err().kind(), ErrorKind::NotFound);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::QueueAttributeName as Attribute;
+use futures::future::{join_all, try_join_all};
 use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::DeadLetters;
@@ -97,4 +98,24 @@ async fn a_delay_of_more_than_15_minutes_is_refused() {
     let queue = new_queue(&broker, "delayed").await;
     let error = broker.publish_after(&queue, "{}", Duration::from_secs(901)).await.unwrap_err();
     assert!(error.to_string().contains("more than 15 minutes"), "{error}");
+}
+
+#[tokio::test]
+async fn an_empty_reply_by_mistake_does_not_end_a_scan() {
+    let scan = async |(queue, knows_count): (&str, bool)| {
+        let (direct, letters) = (broker(shared_server().await), format!("{queue}.dlq"));
+        direct.create_queue(queue).await.unwrap();
+        try_join_all([(); 60].map(|()| direct.publish(&letters, "{}"))).await.unwrap();
+        let mut receives = 0;
+        let gateway = Gateway::start(move |call| {
+            receives += u32::from(call.action == "ReceiveMessage");
+            match &*call.action {
+                "ReceiveMessage" if receives == 2 => Rule::Reply((200, "{}".into())),
+                "GetQueueAttributes" if !knows_count => Rule::Reply(error(403, "AccessDeniedException")),
+                _ => Rule::Pass,
+            }
+        });
+        assert_eq!(gateway.await.broker().browse(&letters, 100).await.unwrap().len(), 60, "{queue}");
+    };
+    join_all([("gappy", true), ("gappy.fifo", true), ("gappy-uncounted", false)].map(scan)).await;
 }

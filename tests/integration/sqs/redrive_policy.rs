@@ -291,8 +291,8 @@ async fn an_option_chooses_the_dead_letter_queue() {
 }
 
 #[tokio::test]
-async fn a_missing_dead_letter_queue_is_named_at_the_start_unless_a_policy_has_a_target() {
-    let broker = broker(shared_server().await);
+async fn a_dead_letter_queue_that_cannot_be_created_is_named_at_the_start_unless_a_policy_has_a_target() {
+    let broker = Gateway::denying(|call| call.action == "CreateQueue").await.broker();
     for (queue, expected) in
         [(Plain::new("alone").await, &["alone-dlq"][..]), (pair("low-limit", 2).await.0, &[])]
     {
