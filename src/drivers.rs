@@ -7,7 +7,7 @@
 mod calls;
 pub(crate) mod connecting;
 pub(crate) mod contract;
-#[cfg(any(feature = "bullmq", feature = "redis", feature = "sqlite"))]
+#[cfg(any(feature = "bullmq", feature = "kafka", feature = "nats", feature = "redis", feature = "sqlite"))]
 mod escaping;
 #[cfg(any(feature = "nats", feature = "postgres", feature = "redis", feature = "sqlite"))]
 mod exclusive;

@@ -106,12 +106,12 @@ impl Broker {
 
     /// Deletes a queue with its messages. Its dead-letter queue stays. Succeeds if the queue does not exist.
     ///
-    /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again. **On Kafka,
-    /// this deletes the topic for all groups.** On NATS, the streams of other programs are refused.
+    /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again.
     ///
     /// # Errors
     ///
-    /// The error of the broker.
+    /// `Unsupported` for what another program may still read: its stream on NATS or Redis, or a Kafka topic in which another
+    /// group has unread records. Otherwise, the error of the broker.
     pub async fn delete_queue(&self, queue: &str) -> Result<()> {
         self.call("delete queue", |backend| backend.delete_queue(queue)).await
     }

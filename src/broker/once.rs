@@ -118,7 +118,8 @@ impl Broker {
     ///   message that was not published leaves its key free. After `Unconfirmed`, repeat the call with the same key.
     /// - `Invalid` unless the key has 1 to 1,024 bytes without NUL, and the window lasts 1 ms to 30 years. Also `Invalid`
     ///   if the broker has another fixed window.
-    /// - `Unsupported` on RabbitMQ, on Kafka and for standard queues of SQS.
+    /// - `Unsupported` on RabbitMQ, on Kafka and for standard queues of SQS. Also for a message with a key or a group
+    ///   on an SQS FIFO queue in high throughput mode.
     pub async fn publish_once(
         &self,
         queue: &str,

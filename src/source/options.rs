@@ -72,7 +72,7 @@ pub enum Body {
     Standard,
     /// This field of a Redis entry.
     Field(String),
-    /// All fields of a Redis entry, as a JSON object of strings.
+    /// All fields of a Redis entry, as a JSON object of strings. A value that is not UTF-8 is an array of numbers.
     AllFields,
     /// The message inside the envelope that Amazon SNS sends to SQS.
     Sns,

@@ -3,8 +3,6 @@
 //! It is slow to free memory on another thread than the one that allocated it, because both then need the same lock of the
 //! allocator. So the polling thread creates no messages, and writes many small records into one block.
 
-use std::borrow::Cow;
-use std::ffi::CStr;
 use std::iter::from_fn;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -13,6 +11,7 @@ use rdkafka::message::BorrowedMessage;
 use smallvec::SmallVec;
 
 use super::native::raw_headers;
+use crate::drivers::escaping::escape;
 
 /// The length that stands for null. No field of a record has 4 GiB.
 const NULL: u32 = u32::MAX;
@@ -53,7 +52,7 @@ impl Packed {
     /// Copies a record. A small one goes into `block`, if there is one.
     pub(super) fn new(record: &BorrowedMessage<'_>, block: Option<&mut Block>) -> Self {
         let headers: SmallVec<_, 4> =
-            raw_headers(record).map(|(name, value)| (header_name(name), value)).collect();
+            raw_headers(record).map(|(name, value)| (escape(name.to_bytes()), value)).collect();
         let fields = pack([record.key(), record.payload()], &headers, block);
         let (partition, offset, timestamp) =
             (record.partition(), record.offset(), record.timestamp().to_millis());
@@ -117,11 +116,6 @@ fn pack(
     }
 }
 
-/// Returns the name of a header. One that is not UTF-8 gets escapes such as `\xff`.
-fn header_name(name: &CStr) -> Cow<'_, str> {
-    name.to_str().map_or_else(|_| name.to_bytes().escape_ascii().to_string().into(), Cow::Borrowed)
-}
-
 #[test]
 fn records_of_all_sizes_stay_intact_and_no_body_keeps_a_block() {
     let (mut block, headers) = (Block::default(), [("a", Some(&b"1"[..])), ("b", None)]);
@@ -136,9 +130,4 @@ fn records_of_all_sizes_stay_intact_and_no_body_keeps_a_block() {
         assert_eq!(body, value);
         assert!(body.is_unique() || record.size() > SMALL);
     }
-}
-
-#[test]
-fn a_header_name_that_is_not_utf_8_is_escaped() {
-    assert_eq!([c"größe", c"gr\xf6\xdfe"].map(header_name), ["größe", r"gr\xf6\xdfe"]);
 }

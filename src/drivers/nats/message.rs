@@ -8,6 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use super::names;
 use super::wire::{self, Frame};
 use crate::broker::Copying;
+use crate::drivers::escaping::{escape, text};
 use crate::drivers::publishing::deduplication::deduplication_id;
 use crate::engine::json;
 use crate::error::Result;
@@ -203,7 +204,7 @@ impl Block {
         let kept: Headers =
             received.iter().filter(|(name, _)| is_unchanged(name)).map(|(name, _)| (name, true)).collect();
         for line in wire::lines(block) {
-            if wire::field(line).is_none_or(|(name, _)| kept.get(&to_text(name)).is_some()) {
+            if wire::field(line).is_none_or(|(name, _)| kept.get(&escape(name)).is_some()) {
                 self.0.extend_from_slice(line);
                 self.0.extend_from_slice(b"\r\n");
             }
@@ -229,16 +230,11 @@ fn is_plain(name: &str, value: &str) -> bool {
         && value.trim() == value
 }
 
-/// Returns an id, a subject or a name. One that is not UTF-8 gets escapes such as `\xff`, so that it differs from others.
-fn to_text(bytes: &[u8]) -> Cow<'_, str> {
-    str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::Borrowed)
-}
-
 /// Reads the `wanted` headers of a block. The values of a repeated name become a list.
 fn read_headers(block: &[u8], wanted: impl Fn(&str) -> bool) -> Headers {
     let mut headers = Headers::new();
     for (name, value) in wire::lines(block).filter_map(wire::field) {
-        let name = to_text(name);
+        let name = escape(name);
         if !wanted(&name) {
             continue;
         }
@@ -291,7 +287,6 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     // Permissions go by subject, so a publisher to another stream must not name its own.
     let may_be_copy = frame.subject == names::subject(place.stream);
     let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
-    let text = |bytes: &[u8]| to_text(bytes).into_owned();
     let unescape = |bytes: &[u8]| text(&Cow::from(percent_decode(bytes)));
     let is_from_windlass = id.is_some();
     let message = match id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text)) {
