@@ -71,9 +71,11 @@ async fn main() -> anyhow::Result<()> {
 
     let listener =
         TcpListener::bind(std::env::var("DASHBOARD_ADDRESS").unwrap_or("127.0.0.1:8470".into())).await?;
-    println!("Open http://{}/ and press Ctrl-C to stop.", listener.local_addr()?);
+    let token = uuid::Uuid::new_v4().to_string();
+    println!("Open http://{}/?token={token} and press Ctrl-C to stop.", listener.local_addr()?);
+    let dashboard = Dashboard::new(Overview::new(&broker)).token(token);
     tokio::select! {
-        served = Dashboard::new(Overview::new(&broker)).serve(listener, windlass::shutdown_signal()) => served?,
+        served = dashboard.serve(listener, windlass::shutdown_signal()) => served?,
         published = publish(&broker) => published?,
     }
     Consumers::new(consumers).stop().await;

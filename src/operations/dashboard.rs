@@ -19,15 +19,15 @@
 //!
 //! # Access
 //!
+//! The dashboard shows payloads and can delete messages, so it does not start without one of these settings:
+//!
 //! | setting | a request is accepted if |
 //! |---|---|
-//! | none | it comes from this machine without a proxy, and its `Host` is `localhost` or a loopback address |
-//! | [`token`](Dashboard::token) | it has the token, as the password of any user or after `Bearer` |
+//! | [`token`](Dashboard::token) | it has the token, as the password of any user or after `Bearer`, or the browser has opened a page with `?token=…` |
 //! | [`behind_own_login`](Dashboard::behind_own_login) | your middleware has passed it on |
 //!
-//! Requests that another site has caused are always refused, except for following a link. Without a setting, a router
-//! must know its clients, so serve it with `into_make_service_with_connect_info::<SocketAddr>()`. The dashboard does
-//! not encrypt, so put a proxy with TLS in front of a token.
+//! Requests that another site has caused are always refused, except for following a link. The dashboard does not encrypt,
+//! so put a proxy with TLS in front of a token.
 //!
 //! # Load on the broker
 //!
@@ -35,7 +35,8 @@
 //! fifth of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue
 //! or a dead letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
 //!
-//! The route `/metrics` has the [gauges](crate::overview::QueueMetrics) of the same counts, with the same rules of access.
+//! The route `/metrics` has the [gauges](crate::overview::QueueMetrics) of the same counts. It needs the token, too,
+//! unless you set [`public_metrics`](Dashboard::public_metrics).
 
 mod access;
 mod actions;
@@ -87,7 +88,8 @@ const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 #[must_use = "this only describes a dashboard; call `serve` or `router`"]
 pub struct Dashboard {
     overview: Overview,
-    access: Access,
+    access: Option<Access>,
+    has_public_metrics: bool,
     is_read_only: bool,
     records: Records,
 }
@@ -102,20 +104,33 @@ struct App {
 }
 
 impl Dashboard {
-    /// Describes a dashboard for these queues, which only this machine may open.
+    /// Describes a dashboard for these queues. It needs a [`token`](Self::token), or your [own login](Self::behind_own_login).
     pub fn new(overview: Overview) -> Self {
-        Self { overview, access: Access::Loopback, is_read_only: false, records: Records::default() }
+        Self {
+            overview,
+            access: None,
+            has_public_metrics: false,
+            is_read_only: false,
+            records: Records::default(),
+        }
     }
 
-    /// Accepts each request that has this token, and no other. A browser asks for it as a password.
+    /// Accepts each request that has this token, and no other. A browser asks for it as a password, unless the address
+    /// ends with `?token=…`.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.access = Access::Token(token.into().into());
+        self.access = Some(Access::Token(token.into().into()));
         self
     }
 
     /// Accepts all clients, because your service checks their login before the router.
     pub fn behind_own_login(mut self) -> Self {
-        self.access = Access::Delegated;
+        self.access = Some(Access::Delegated);
+        self
+    }
+
+    /// Serves `/metrics` without the token. They have the names and the counts of the queues, and no payload. Default: false.
+    pub fn public_metrics(mut self, are_public: bool) -> Self {
+        self.has_public_metrics = are_public;
         self
     }
 
@@ -137,7 +152,7 @@ impl Dashboard {
     ///
     /// # Errors
     ///
-    /// `Invalid` for a token of fewer than 16 bytes.
+    /// `Invalid` without a token or your own login, and for a token of fewer than 16 bytes.
     pub fn router<S>(self) -> Result<Router<S>> {
         self.build().map(|(router, _)| router)
     }
@@ -146,8 +161,7 @@ impl Dashboard {
     ///
     /// # Errors
     ///
-    /// `Invalid` for a token of fewer than 16 bytes, and for a listener on another address than loopback without a
-    /// token.
+    /// Like [`router`](Self::router). `Invalid` for a listener on another address than loopback without a token.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<()> {
         let token = CancellationToken::new();
         let mut serving = self.serve_boxed(listener, token.clone());
@@ -165,8 +179,7 @@ impl Dashboard {
             let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
             self.check(listener.local_addr().map_err(failed)?)?;
             let (router, app) = self.build()?;
-            let service = router.into_make_service_with_connect_info::<SocketAddr>();
-            let serving = axum::serve(listener, service).with_graceful_shutdown(app.jobs.stopping());
+            let serving = axum::serve(listener, router).with_graceful_shutdown(app.jobs.stopping());
             let mut serving = std::pin::pin!(serving.into_future());
             tokio::select! {
                 served = &mut serving => return served.map_err(failed),
@@ -183,31 +196,37 @@ impl Dashboard {
     ///
     /// Like `serve`.
     pub fn check(&self, address: SocketAddr) -> Result<()> {
-        if matches!(self.access, Access::Token(_)) || address.ip().to_canonical().is_loopback() {
-            return self.check_token();
+        if matches!(self.access, Some(Access::Token(_))) || address.ip().to_canonical().is_loopback() {
+            return self.access().map(drop);
         }
         Err(invalid(format!(
             "{address} is reachable from other machines, so authentication is required; set a token, or listen on 127.0.0.1"
         )))
     }
 
-    fn check_token(&self) -> Result<()> {
+    fn access(&self) -> Result<Access> {
         match &self.access {
-            Access::Token(token) if token.len() < MIN_TOKEN => Err(invalid(format!(
+            None => Err(invalid(
+                "the dashboard has no login, so anyone who reaches it could read and delete messages; set \
+                 `Dashboard::token`, or `Dashboard::behind_own_login` if your service checks logins"
+                    .into(),
+            )),
+            Some(Access::Token(token)) if token.len() < MIN_TOKEN => Err(invalid(format!(
                 "the dashboard token is too short; use at least {MIN_TOKEN} random characters"
             ))),
-            _ => Ok(()),
+            Some(access) => Ok(access.clone()),
         }
     }
 
     fn build<S>(self) -> Result<(Router<S>, Arc<App>)> {
-        self.check_token()?;
-        let Self { overview, access, is_read_only, records } = self;
+        let access = self.access()?;
+        let Self { overview, has_public_metrics, is_read_only, records, .. } = self;
         let (monitor, jobs) = (Arc::new(Monitor::new(overview.clone())), Jobs::new(overview.broker.clock()));
         let app = Arc::new(App { overview, is_read_only, records, monitor, jobs });
+        let guard = axum::middleware::from_fn_with_state((access, is_read_only), access::guard);
+        let metrics = if has_public_metrics { get(metrics) } else { get(metrics).route_layer(guard.clone()) };
         // All pages are side by side, so that relative links work behind any prefix.
         let router = Router::new()
-            .route("/", get(page::start))
             .route("/style.css", get(page::style))
             .route("/script.js", get(page::script))
             .route("/overview", get(queues::overview))
@@ -217,7 +236,6 @@ impl Dashboard {
             .route("/letter", get(letters::letter))
             .route("/messages", get(waiting::list))
             .route("/message", get(waiting::one))
-            .route("/metrics", get(metrics))
             .route("/edit", get(editor::form))
             .route("/plan-edit", post(editor::plan))
             .route("/plan-redrive", actions::plan(Task::Redrive))
@@ -230,7 +248,10 @@ impl Dashboard {
             .route("/job-live", get(actions::job_live))
             .route("/run", post(actions::run))
             .route("/stop", post(actions::stop))
-            .route_layer(axum::middleware::from_fn_with_state((access, is_read_only), access::guard));
+            .route_layer(guard)
+            // The guard does not cover the routes after it.
+            .route("/metrics", metrics)
+            .route("/", get(page::start));
         Ok((router.with_state(Arc::clone(&app)), app))
     }
 }

@@ -309,7 +309,8 @@ pub(crate) struct Serve {
     #[command(flatten)]
     pub(crate) watched: Watched,
 
-    /// Address to listen on. A non-loopback address requires a token in WINDLASS_DASHBOARD_TOKEN
+    /// Address to listen on. A non-loopback address requires a token in WINDLASS_DASHBOARD_TOKEN. Without that variable,
+    /// the dashboard generates a token at each start, and prints it in its address
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8470")]
     pub(crate) listen: SocketAddr,
 }

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use tokio::net::TcpListener;
+use uuid::Uuid;
 use windlass::dashboard::Dashboard;
 use windlass::overview::{Overview, QueueMetrics};
 use windlass::{Error, ErrorKind, Result};
@@ -22,7 +23,16 @@ pub(crate) async fn dashboard(
     is_read_only: bool,
 ) -> Result<Output> {
     let dashboard = Dashboard::new(overview.clone()).read_only(is_read_only);
-    let dashboard = variable("WINDLASS_DASHBOARD_TOKEN").into_iter().fold(dashboard, Dashboard::token);
+    let (dashboard, query) = match variable("WINDLASS_DASHBOARD_TOKEN") {
+        Some(token) => (dashboard.token(token), String::new()),
+        // No scraper can know this token, and only this machine can connect.
+        None if listen.ip().to_canonical().is_loopback() => {
+            let token = Uuid::new_v4().simple().to_string();
+            (dashboard.token(&token).public_metrics(true), format!("?token={token}"))
+        }
+        // The check refuses this.
+        None => (dashboard, String::new()),
+    };
     let dashboard = registry.viewer()?.into_iter().fold(dashboard, Dashboard::record_viewer);
     dashboard
         .check(*listen)
@@ -30,7 +40,7 @@ pub(crate) async fn dashboard(
     // A mistake in the command shows here, and not only in the browser.
     status::check(overview.read().await, !watched.queues.is_empty())?;
     let (listener, address) = bind(*listen, "serve dashboard").await?;
-    note(&format!("the dashboard is at http://{address}/"));
+    note(&format!("the dashboard is at http://{address}/{query}"));
     dashboard.serve(listener, stop_signal().cancelled_owned()).await.map(|()| Output::default())
 }
 

@@ -1,16 +1,17 @@
 //! Decides who may use the dashboard, and limits what a browser does with its pages.
 
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
 use subtle::ConstantTimeEq;
+use uuid::Uuid;
 
 const RESPONSE_HEADERS: [(&str, &str); 4] = [
     (
@@ -23,9 +24,9 @@ const RESPONSE_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
+/// Neither the address of a client nor its headers show who it is: behind a proxy, each request comes from this machine.
 #[derive(Clone)]
 pub(super) enum Access {
-    Loopback,
     Token(Arc<str>),
     Delegated,
 }
@@ -35,26 +36,34 @@ pub(super) async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
-    let forbidden = |text| (StatusCode::FORBIDDEN, text).into_response();
-    let mut response = match &access {
-        _ if is_from_other_site(&request) => {
-            forbidden("Cross-site requests are not allowed; open the dashboard directly.")
-        }
-        Access::Token(token) if !has_token(&request, token) => {
-            let challenge = [(header::WWW_AUTHENTICATE, r#"Basic realm="windlass", charset="UTF-8""#)];
-            (StatusCode::UNAUTHORIZED, challenge, "Enter the token as the password, with any user name.")
-                .into_response()
-        }
-        _ => match (&access, refuse_remote(&request)) {
-            (Access::Loopback, Some(text)) => forbidden(text),
-            _ if is_read_only && !request.method().is_safe() => forbidden("This dashboard is read-only."),
-            _ => next.run(request).await,
-        },
+    let mut response = match intercept(&access, is_read_only, &request) {
+        Some(response) => response,
+        None => next.run(request).await,
     };
     for (name, value) in RESPONSE_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
+}
+
+/// Returns the response to a request that must not reach its page.
+fn intercept(access: &Access, is_read_only: bool, request: &Request) -> Option<Response> {
+    let forbidden = |text| Some((StatusCode::FORBIDDEN, text).into_response());
+    let has_cookie = matches!(access, Access::Token(token) if has_cookie(request, token));
+    if is_from_other_site(request, has_cookie) {
+        return forbidden(
+            "Cross-site requests are not allowed; open the dashboard directly. If it is behind a proxy without TLS, \
+             let the proxy pass the `Host` header on.",
+        );
+    }
+    if let Access::Token(token) = access {
+        match token_in_address(request) {
+            Some((given, page)) if is_equal(&given, token) => return Some(log_in(request, token, &page)),
+            None if has_cookie || has_authorization(request, token) => {}
+            _ => return Some(ask_for_token(request)),
+        }
+    }
+    if is_read_only && !request.method().is_safe() { forbidden("This dashboard is read-only.") } else { None }
 }
 
 fn text<'a>(request: &'a Request, name: &str) -> Option<&'a str> {
@@ -65,41 +74,24 @@ fn host(request: &Request) -> Option<&str> {
     text(request, "host").or(request.uri().authority().map(Authority::as_str))
 }
 
-/// Returns the reason to refuse a request that may come from another machine.
-fn refuse_remote(request: &Request) -> Option<&'static str> {
-    let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
-    let Some(ConnectInfo(client)) = request.extensions().get::<ConnectInfo<SocketAddr>>() else {
-        return Some(
-            "The dashboard cannot determine the client's address; set a token, or serve the router with \
-             `into_make_service_with_connect_info::<SocketAddr>()`.",
-        );
-    };
-    let is_forwarded =
-        ["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| text(request, name).is_some());
-    // Another site can point its own name at this machine.
-    let is_local_name =
-        host(request).and_then(|host| host.parse::<Authority>().ok()).is_some_and(|authority| {
-            let name = authority.host().trim_matches(['[', ']']);
-            name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(is_loopback)
-        });
-    (!is_loopback(client.ip()) || is_forwarded || !is_local_name).then_some(
-        "Without a token, the dashboard accepts only local requests; open it as `localhost`, or set a token.",
-    )
-}
-
-fn is_from_other_site(request: &Request) -> bool {
+fn is_from_other_site(request: &Request, has_cookie: bool) -> bool {
     let is_link = request.method().is_safe() && text(request, "sec-fetch-dest") == Some("document");
     match (text(request, "sec-fetch-site"), text(request, "origin")) {
-        // The browser knows better than `Host`, which a proxy may have replaced.
         (Some("same-origin" | "none"), _) | (None, None) => false,
         (Some(_), _) => !is_link,
+        // Without TLS, a browser names only the origin, and a proxy may have replaced `Host`. But the browser leaves the
+        // cookie out of a form from another site.
         (None, Some(origin)) => {
-            origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host(request))
+            !has_cookie && origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host(request))
         }
     }
 }
 
-fn has_token(request: &Request, token: &str) -> bool {
+fn is_equal(given: &[u8], secret: &str) -> bool {
+    given.ct_eq(secret.as_bytes()).into()
+}
+
+fn has_authorization(request: &Request, token: &str) -> bool {
     let Some((scheme, value)) = text(request, "authorization").and_then(|text| text.split_once(' ')) else {
         return false;
     };
@@ -109,5 +101,45 @@ fn has_token(request: &Request, token: &str) -> bool {
         "basic" => login.splitn(2, |byte| *byte == b':').nth(1).unwrap_or_default(),
         _ => return false,
     };
-    given.ct_eq(token.as_bytes()).into()
+    is_equal(given, token)
+}
+
+/// Returns the parameter `token`, and the relative URL of the same page without it.
+fn token_in_address(request: &Request) -> Option<(Vec<u8>, String)> {
+    let (tokens, others): (Vec<_>, Vec<_>) =
+        request.uri().query()?.split('&').partition(|field| field.starts_with("token="));
+    let token = percent_decode_str(tokens.first()?.strip_prefix("token=")?).collect();
+    let page = request.uri().path().rsplit('/').next()?;
+    Some((token, if others.is_empty() { page.to_owned() } else { format!("{page}?{}", others.join("&")) }))
+}
+
+/// Moves the token from the address into a cookie, so that a link to a page can be shared.
+fn log_in(request: &Request, token: &str, page: &str) -> Response {
+    // All ports of a host share their cookies, so two dashboards need different names.
+    let port = host(request).and_then(|host| host.parse::<Authority>().ok()?.port_u16()).unwrap_or(0);
+    let cookie = format!("windlass-{port}={}; HttpOnly; SameSite=Lax", cookie_value(token));
+    ([(header::SET_COOKIE, cookie)], Redirect::to(page)).into_response()
+}
+
+/// Returns a digest, because a token can have characters that a cookie cannot.
+fn cookie_value(token: &str) -> String {
+    Uuid::new_v5(&Uuid::nil(), token.as_bytes()).simple().to_string()
+}
+
+/// Reads bytes, because the cookies of other programs on this host need not be ASCII.
+fn has_cookie(request: &Request, token: &str) -> bool {
+    let (lines, wanted) = (request.headers().get_all(header::COOKIE), cookie_value(token));
+    let cookies = lines.iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    cookies
+        .filter_map(|cookie| cookie.rsplit(|byte| *byte == b'=').next())
+        .any(|value| is_equal(value, &wanted))
+}
+
+fn ask_for_token(request: &Request) -> Response {
+    // The refresh of an open page must not bring up a password dialog.
+    let challenge = (!request.uri().path().ends_with("-live"))
+        .then_some([(header::WWW_AUTHENTICATE, r#"Basic realm="windlass", charset="UTF-8""#)]);
+    let text = "Open the address that the dashboard printed when it started, or enter its token as the password, \
+        with any user name.";
+    (StatusCode::UNAUTHORIZED, challenge, text).into_response()
 }

@@ -127,11 +127,12 @@ pub(super) fn render(template: &impl Template) -> Response {
     }
 }
 
-/// Leads to the first page. The path of a nested router does not end with a slash.
+/// Leads to the first page, with the token in the query. The path of a nested router does not end with a slash.
 pub(super) async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     Redirect::to(&match uri.path().rsplit('/').next().unwrap_or_default() {
-        "" => "overview".to_owned(),
-        last => format!("./{last}/overview"),
+        "" => format!("overview{query}"),
+        last => format!("./{last}/overview{query}"),
     })
 }
 

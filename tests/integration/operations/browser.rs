@@ -20,9 +20,11 @@ async fn browse(story: &str, memory: &MemoryBroker, queue: &str) {
     let web = Web::serve(Dashboard::new(Overview::new(&memory.broker()))).await;
     let node = std::env::var("CHROMIUM_NODE").expect("run `export CHROMIUM_NODE=$(tests/servers/chromium)`");
     let mut browser = Command::new(node);
-    browser
-        .arg(format!("{}/operations/browser/{story}.mjs", env!("CARGO_MANIFEST_DIR")))
-        .args([&web.url, queue, HTML]);
+    browser.arg(format!("{}/operations/browser/{story}.mjs", env!("CARGO_MANIFEST_DIR"))).args([
+        &web.address(),
+        queue,
+        HTML,
+    ]);
     let ended = bounded("the browser is done", browser.kill_on_drop(true).output()).await.unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
 }

@@ -1,11 +1,8 @@
-//! The dashboard: who may use it, what it asks the broker, and what it shows during an outage.
+//! The dashboard: what it asks the broker, and what it shows during an outage.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use axum::extract::ConnectInfo;
-use axum::{Extension, Router};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use reqwest::Method;
@@ -15,12 +12,8 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::overview::Overview;
 use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
 
-use crate::program::Program;
 use crate::sites::{Site, numbered};
-use crate::support::serve;
 use crate::web::Web;
-
-const TOKEN: &str = "0123456789abcdef";
 
 pub(crate) fn letter(id: &str, cause: &str, error: &str) -> Message {
     let record =
@@ -29,7 +22,7 @@ pub(crate) fn letter(id: &str, cause: &str, error: &str) -> Message {
 }
 
 /// Returns a dashboard, and its queue with the dead letters `a` and `b`.
-fn shop() -> (Dashboard, MemoryQueue, MemoryBroker) {
+pub(crate) fn shop() -> (Dashboard, MemoryQueue, MemoryBroker) {
     let memory = MemoryBroker::new();
     let orders = memory.queue("orders");
     memory.queue("orders.dlq").publish(letter("a", "terminal", "declined"));
@@ -37,81 +30,8 @@ fn shop() -> (Dashboard, MemoryQueue, MemoryBroker) {
     (Dashboard::new(Overview::new(&memory.broker())), orders, memory)
 }
 
-async fn status(web: &Web, method: Method, path: &str, headers: &[(&str, &str)]) -> u16 {
+pub(crate) async fn status(web: &Web, method: Method, path: &str, headers: &[(&str, &str)]) -> u16 {
     web.send(method, path, headers).await.status().as_u16()
-}
-
-#[tokio::test]
-async fn without_a_token_only_this_machine_and_this_site_are_served() {
-    let web = Web::serve(shop().0).await;
-    let (own, other) = (web.url.trim_end_matches('/'), "http://other.example");
-    for (headers, get, post) in [
-        (&[][..], 200, 303),
-        (&[("host", "localhost:9000")], 200, 303),
-        (&[("host", "[::1]:9000")], 200, 303),
-        (&[("origin", own)], 200, 303),
-        (&[("host", "other.example")], 403, 403),
-        (&[("host", "localhost.other.example"), ("sec-fetch-site", "same-origin")], 403, 403),
-        (&[("x-forwarded-for", "192.0.2.1")], 403, 403),
-        (&[("origin", other)], 403, 403),
-        (&[("origin", "null")], 403, 403),
-        (&[("sec-fetch-site", "same-site"), ("sec-fetch-dest", "image")], 403, 403),
-        (&[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")], 200, 403),
-    ] {
-        assert_eq!(status(&web, Method::GET, "queue?name=orders", headers).await, get, "{headers:?}");
-        assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", headers).await, post, "{headers:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_token_is_needed_for_each_request_and_allows_any_host() {
-    let dashboard = shop().0.token(TOKEN);
-    assert!(!format!("{dashboard:?}").contains(TOKEN));
-    let web = Web::serve(dashboard).await;
-    for (login, expected) in [
-        ("", 401),
-        ("Bearer 0123456789abcde", 401),
-        ("Basic MDEyMzQ1Njc4OWFiY2RlZjo=", 401), // the token as the user
-        ("Basic YWRhOjAxMjM0NTY3ODlhYmNkZWY=", 200),
-        ("Bearer 0123456789abcdef", 200),
-    ] {
-        for path in ["overview", "overview-live", "queue?name=orders", "letter?name=orders&id=a"] {
-            let headers = [("authorization", login), ("host", "queues.example")];
-            assert_eq!(status(&web, Method::GET, path, &headers).await, expected, "{path} {login}");
-        }
-    }
-    let headers = [("authorization", "Bearer 0123456789abcdef"), ("origin", "http://other.example")];
-    assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", &headers).await, 403);
-}
-
-#[tokio::test]
-async fn another_address_than_loopback_needs_a_long_token() {
-    let program = Program::new("memory:");
-    program.run("dashboard --listen 0.0.0.0:0").await.expect(2, &["set a token", "WINDLASS_DASHBOARD_TOKEN"]);
-    let refused =
-        program.clone().with("WINDLASS_DASHBOARD_TOKEN", "s3cr3t").run("dashboard --listen 0.0.0.0:0").await;
-    refused.expect(2, &["too short"]);
-    assert!(!refused.notes.contains("s3cr3t") && !refused.notes.contains("unknown"), "{refused:?}");
-    let web = Web::of_program(&program.with("WINDLASS_DASHBOARD_TOKEN", TOKEN), "dashboard").await;
-    assert_eq!(status(&web, Method::GET, "overview", &[]).await, 401);
-}
-
-#[tokio::test]
-async fn a_nested_router_works_at_its_path_and_is_closed_to_unknown_clients() {
-    let client = |address: &str| Extension(ConnectInfo(address.parse::<SocketAddr>().unwrap()));
-    let router = || shop().0.router().unwrap();
-    let service = Router::new()
-        .nest("/unknown", router())
-        .nest("/far", router().layer(client("192.0.2.1:1")))
-        .nest("/near", router().layer(client("127.0.0.1:1")))
-        .nest("/tools/queues", shop().0.behind_own_login().router().unwrap());
-    let web = Web::new(serve(service).await + "/");
-    for (path, expected) in [("unknown", 403), ("far", 403), ("near", 200), ("tools/queues", 200)] {
-        assert_eq!(status(&web, Method::GET, &format!("{path}/overview"), &[]).await, expected, "{path}");
-    }
-    assert_eq!(web.send(Method::GET, "tools/queues", &[]).await.headers()["location"], "./queues/overview");
-    let page = web.get("tools/queues/queue?name=orders").await;
-    assert!(!page.contains("=\"/") && !page.contains("//"), "a link is not relative: {page}");
 }
 
 #[tokio::test]

@@ -10,9 +10,13 @@ use windlass::dashboard::Dashboard;
 use crate::program::Program;
 use crate::support::{bounded, tls_provider, until_some};
 
+pub(crate) const TOKEN: &str = "0123456789abcdef";
+
 pub(crate) struct Web {
     /// Ends with a slash.
     pub(crate) url: String,
+    /// Each request has it, unless it is empty.
+    pub(crate) token: String,
     client: Client,
     _program: Option<Child>,
 }
@@ -23,6 +27,7 @@ impl Web {
         let _ = tls_provider().install_default();
         Self {
             url,
+            token: String::new(),
             client: Client::builder().no_proxy().redirect(Policy::none()).build().unwrap(),
             _program: None,
         }
@@ -31,8 +36,8 @@ impl Web {
     pub(crate) async fn serve(dashboard: Dashboard) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let web = Self::new(format!("http://{}/", listener.local_addr().unwrap()));
-        tokio::spawn(dashboard.serve(listener, std::future::pending()));
-        web
+        tokio::spawn(dashboard.token(TOKEN).serve(listener, std::future::pending()));
+        Self { token: TOKEN.into(), ..web }
     }
 
     pub(crate) async fn of_program(program: &Program, command: &str) -> Self {
@@ -44,7 +49,18 @@ impl Web {
                 break format!("http://{}", url.trim_end_matches("metrics"));
             }
         };
-        Self { _program: Some(child), ..Self::new(url) }
+        let (url, token) = url.split_once("?token=").unwrap_or((&url, ""));
+        Self { _program: Some(child), token: token.into(), ..Self::new(url.into()) }
+    }
+
+    /// Returns the address with which a browser logs in.
+    pub(crate) fn address(&self) -> String {
+        format!("{}?token={}", self.url, self.token)
+    }
+
+    /// Returns a client that does not know the token.
+    pub(crate) fn stranger(&self) -> Self {
+        Self::new(self.url.clone())
     }
 
     /// The fields of a form can follow the path, after a space.
@@ -52,6 +68,7 @@ impl Web {
         let (path, form) = path.split_once(' ').unwrap_or((path, ""));
         let request = self.client.request(method, format!("{}{path}", self.url)).body(form.to_owned());
         let request = request.header("content-type", "application/x-www-form-urlencoded");
+        let request = if self.token.is_empty() { request } else { request.bearer_auth(&self.token) };
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         bounded(path, request.send()).await.unwrap()
     }

@@ -224,7 +224,9 @@ async fn the_example_of_the_dashboard_shows_traffic_without_a_broker() {
     let line = bounded("the address", lines.next_line()).await.unwrap().unwrap();
     until("a dead letter is shown", async || {
         let mut socket = tokio::net::TcpStream::connect(line.split('/').nth(2).unwrap()).await.unwrap();
-        socket.write_all(b"GET /queue?name=orders HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
+        let token = line.split(['=', ' ']).nth(2).unwrap();
+        let request = format!("GET /queue?name=orders HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n");
+        socket.write_all(request.as_bytes()).await.unwrap();
         let mut page = String::new();
         socket.read_to_string(&mut page).await.unwrap();
         page.contains("the card was declined")

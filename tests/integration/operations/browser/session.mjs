@@ -1,4 +1,4 @@
-// Runs a story in Chromium. The arguments of the process are the URL of the dashboard, the queue, and a text with HTML.
+// Runs a story in Chromium. The arguments of the process are the URL of the dashboard with its token, the queue, and a text with HTML.
 /* global document */
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
@@ -20,7 +20,7 @@ export async function run(story) {
         page.on('pageerror', (error) => faults.push(error.message));
         // The page for a mistake in a form has the status 400.
         page.on('console', (message) => message.type() === 'error' && !message.text().includes('400') && faults.push(message.text()));
-        page.on('request', (request) => request.url().startsWith(url) || faults.push(request.url()));
+        page.on('request', (request) => request.url().startsWith(url.split('?')[0]) || faults.push(request.url()));
 
         /** Waits for a heading. Checks that no text has become an element, and that a narrow window has room. */
         async function arrive(name) {
