@@ -20,6 +20,9 @@ use super::{files, views};
 /// The size of the largest file with a new body.
 const MAX_BODY_MIB: u64 = 128;
 
+/// The number of characters that a confirmation shows of a body or a header.
+const MAX_SHOWN: usize = 500;
+
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "edit").with_message(text)
 }
@@ -47,14 +50,12 @@ pub(crate) async fn run(
         set_body.is_some() || file.is_some() || !set_header.is_empty() || !remove_header.is_empty();
     let draft = if has_changes { None } else { Some(Draft::edit(&message).await?) };
     let body = match (&draft, file) {
-        (Some(draft), _) => Some(draft.body.clone()),
+        (Some(draft), _) => draft.body.clone(),
         (_, Some(file)) => Some(read(file)?),
         _ => set_body.clone().map(String::into_bytes),
     };
-    let mut edit = body.clone().into_iter().fold(Edit::default(), Edit::with_body);
-    edit = remove_header.iter().fold(edit, Edit::without_header);
-    edit = set_header.iter().fold(edit, |edit, (name, value)| edit.with_header(name, &**value));
-    let output = redrive(&letters.edit(edit), queue, &message, body.as_deref(), consent, stop).await;
+    let (edit, preview) = prepare(&message, body, changes);
+    let output = redrive(&letters.edit(edit), queue, &message, &preview, consent, stop).await;
     if let Some(Draft { path, .. }) = draft {
         let is_sent = !consent.dry_run && output.as_ref().is_ok_and(|output| output.exit == Exit::Done);
         if !is_sent || fs::remove_file(&path).is_err() {
@@ -67,11 +68,33 @@ pub(crate) async fn run(
     output
 }
 
+/// Returns the edit, and a line about each of its changes. Spaces around a header's name or value are no part of it.
+fn prepare(message: &Message, body: Option<Vec<u8>>, changes: &Changes) -> (Edit, Vec<String>) {
+    let mut preview = vec![body.as_ref().map_or("the body stays as it is".into(), |body| {
+        format!("the new body is: {}", shorten(&String::from_utf8_lossy(body), MAX_SHOWN))
+    })];
+    let mut edit = body.into_iter().fold(Edit::default(), Edit::with_body);
+    let exists = |name: &str| message.headers().get(name).is_some();
+    for name in &changes.remove_header {
+        let name = if exists(name) { name } else { name.trim() };
+        let effect =
+            if exists(name) { "will be removed" } else { "is not set, so there is nothing to remove" };
+        preview.push(format!("the header \"{name}\" {effect}"));
+        edit = edit.without_header(name);
+    }
+    for (name, value) in changes.set_header.iter().map(|(name, value)| (name.trim(), value.trim())) {
+        let effect = if exists(name) { "will be changed to" } else { "will be added with" };
+        preview.push(format!("the header \"{name}\" {effect} \"{}\"", shorten(value, MAX_SHOWN)));
+        edit = edit.with_header(name, value);
+    }
+    (edit, preview)
+}
+
 async fn redrive(
     letters: &DeadLetters,
     queue: &str,
     message: &Message,
-    body: Option<&[u8]>,
+    preview: &[String],
     Consent { yes, dry_run }: Consent,
     stop: &CancellationToken,
 ) -> Result<Output> {
@@ -82,8 +105,8 @@ async fn redrive(
         ));
     }
     warn_of(&plan.caveats(), queue);
-    if let Some(body) = body.filter(|_| dry_run || !yes) {
-        note(&format!("the new body is: {}", shorten(&String::from_utf8_lossy(body), 500)));
+    if dry_run || !yes {
+        preview.iter().for_each(|line| note(line));
     }
     let json = |count: u64| json!({ "id": message.id(), "redriven": count, "dry_run": dry_run });
     if dry_run {
@@ -118,7 +141,8 @@ fn read(file: &Path) -> Result<Vec<u8>> {
 /// A body that the user has written in an editor. Its file stays until the body is sent, so that no work is lost.
 struct Draft {
     path: PathBuf,
-    body: Vec<u8>,
+    /// `None` if the user has changed nothing.
+    body: Option<Vec<u8>>,
 }
 
 impl Draft {
@@ -146,8 +170,10 @@ impl Draft {
         }
         let mut body = read(&path)?;
         // Many editors end the last line.
-        body.pop_if(|last| *last == b'\n' && !old.ends_with(b"\n"));
-        Ok(Self { path, body })
+        if body.pop_if(|last| *last == b'\n' && !old.ends_with(b"\n")).is_some() {
+            body.pop_if(|last| *last == b'\r' && !old.ends_with(b"\r"));
+        }
+        Ok(Self { path, body: Some(body).filter(|body| *body != old) })
     }
 }
 
