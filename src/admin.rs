@@ -80,6 +80,7 @@
 mod api;
 mod deployment;
 mod listing;
+mod parking;
 mod plan;
 mod policies;
 mod queue_type;

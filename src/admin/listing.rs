@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 use serde_json::Value;
 
 use super::api::Api;
+use super::parking::VirtualHost;
 use super::policies::Policies;
 use super::reports::read;
 use super::{Admin, Deployment};
@@ -34,10 +35,27 @@ impl Admin {
             ..=MAX_QUEUES_WITH_HISTORY => or_empty(history(&api, vhost).await, "the history of the queues"),
             _ => Vec::new(),
         };
-        let regular = or_empty(policies(&api, "policies", vhost).await, "the policies");
-        let operator = or_empty(policies(&api, "operator-policies", vhost).await, "the operator policies");
+        let regular = or_empty(all(&api, "policies", vhost).await, "the policies");
+        let operator = or_empty(all(&api, "operator-policies", vhost).await, "the operator policies");
         let now = self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Ok(read(&found, &history, &Policies::new(&regular, &operator), now))
+        let mut listed = read(&found, &history, &Policies::new(&regular, &operator), now);
+        add_parking_queues(&api, vhost, &found, &mut listed).await;
+        Ok(listed)
+    }
+}
+
+/// Asks for the exchanges and the bindings only if a queue dead-letters through them.
+async fn add_parking_queues(api: &Api, vhost: &str, found: &[Value], listed: &mut [ListedQueue]) {
+    let mut host = VirtualHost::new(found);
+    if listed.iter().any(|queue| host.has_named_exchange(&queue.name)) {
+        let routes = tokio::try_join!(all(api, "exchanges", vhost), all(api, "bindings", vhost));
+        let (exchanges, bindings) = or_empty(routes, "the bindings");
+        host.add_routes(&exchanges, &bindings);
+    }
+    for ListedQueue { name, report, .. } in listed {
+        if let Some(report) = report {
+            report.behind_exchange = host.parking_queue(name);
+        }
     }
 }
 
@@ -70,17 +88,17 @@ async fn history(api: &Api, vhost: &str) -> Result<Vec<Value>> {
     queues(api, vhost, &query).await
 }
 
-async fn policies(api: &Api, kind: &str, vhost: &str) -> Result<Vec<Value>> {
+async fn all(api: &Api, kind: &str, vhost: &str) -> Result<Vec<Value>> {
     match api.get(&[kind, vhost]).await? {
-        Some(Value::Array(policies)) => Ok(policies),
+        Some(Value::Array(objects)) => Ok(objects),
         _ => Ok(Vec::new()),
     }
 }
 
 /// The list of queues is useful without this fact.
-fn or_empty(result: Result<Vec<Value>>, fact: &'static str) -> Vec<Value> {
+fn or_empty<T: Default>(result: Result<T>, fact: &'static str) -> T {
     result.unwrap_or_else(|error| {
         tracing::debug!(target: "windlass::overview", fact, error = %Escaped(Chain(&error)), "a fact is unknown");
-        Vec::new()
+        T::default()
     })
 }

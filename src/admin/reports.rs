@@ -158,6 +158,7 @@ impl<'a> Described<'a> {
             purpose: self.purpose(),
             wait_queues: wait_queues.collect(),
             has_dead_letter_exchange: self.has("dead-letter-exchange"),
+            behind_exchange: None,
             is_own: is_own(self.json),
             hazards,
         }

@@ -39,6 +39,8 @@ pub(crate) struct Report {
     pub(crate) wait_queues: Vec<WaitQueue>,
     /// True if the broker moves dead letters to a place that its name does not show.
     pub(crate) has_dead_letter_exchange: bool,
+    /// The one queue in which that exchange parks them.
+    pub(crate) behind_exchange: Option<String>,
     /// True if the queue has the arguments of `create_queue`.
     pub(crate) is_own: bool,
     pub(crate) hazards: Hazards,
@@ -128,7 +130,6 @@ impl Broker {
         })
     }
 
-    #[cfg(feature = "dashboard")]
     pub(crate) fn has_catalog(&self) -> bool {
         self.0.catalog.get().is_some()
     }

@@ -1,7 +1,8 @@
 //! Dead letters: count and list them, redrive them to their queue, or purge them.
 //!
 //! The dead letters of the queue `orders` are in the queue `orders.dlq`, unless its consumers have other
-//! [options](DeadLetters::options). The same code works on every broker.
+//! [options](DeadLetters::options). If RabbitMQ has no such queue, a connection with the management API looks behind the
+//! queue's dead-letter exchange. The same code works on every broker.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -72,6 +73,7 @@ mod edit;
 mod filter;
 mod in_place;
 mod kinds;
+mod location;
 mod overrun;
 mod overtaking;
 mod pass;
@@ -93,13 +95,14 @@ pub use plan::Plan;
 
 pub(super) use action::Action;
 #[cfg(feature = "dashboard")]
-pub(super) use {breakdown::Tally, by_age::ByAge};
+pub(super) use breakdown::Tally;
+pub(super) use location::Location;
 
 use self::filter::{Filter, Selector};
 use crate::broker::{Broker, Count};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
-use crate::queue::{dead_letter_queue, origin_of};
+use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
 /// The dead letters of one queue, or those that match a filter.
@@ -298,15 +301,6 @@ impl DeadLetters {
         Box::pin(async move { Ok(self.count_in(&self.find().await?).await?.known) })
     }
 
-    pub(super) async fn find(&self) -> Result<Location> {
-        self.options.check(&self.queue)?;
-        let view = self.broker.view(&self.queue, &self.options)?;
-        let queue = self.broker.call("find queue", |backend| backend.dead_letter_queue(view)).await?;
-        let options =
-            SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
-        Ok(Location { may_be_shared: queue != dead_letter_queue(&self.queue), queue, options })
-    }
-
     /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
     /// dead-letter queue.
     ///
@@ -374,14 +368,6 @@ impl fmt::Debug for DeadLetters {
             .field("ids", &self.filter.conditions.ids)
             .finish_non_exhaustive()
     }
-}
-
-/// A dead-letter queue, and the options for reading it.
-pub(super) struct Location {
-    pub(super) queue: String,
-    options: SourceOptions,
-    /// True if other queues may have their dead letters there, too.
-    may_be_shared: bool,
 }
 
 /// The progress and the result of a command.

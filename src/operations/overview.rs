@@ -80,11 +80,17 @@ pub struct QueueStatus {
     pub group: Option<String>,
     /// The name of the queue that has its dead letters, if that is known.
     pub dead_letter_queue: Option<String>,
+    /// The queue behind its RabbitMQ dead-letter exchange, if that is another one.
+    #[doc(hidden)]
+    pub other_dead_letter_queue: Option<String>,
     /// The numbers, or the reason why they are unknown.
     pub counts: Result<Counts>,
     /// The conclusion from the numbers. Most verdicts need a [`Watch`].
     #[doc(hidden)]
     pub verdict: Verdict,
+    /// True if it is too early to tell whether the handlers fail or hang.
+    #[doc(hidden)]
+    pub is_measuring: bool,
     /// The messages in and out per second. Only a [`Watch`] knows them, and only if the broker has counters.
     #[doc(hidden)]
     pub flow: Option<Flow>,
@@ -202,13 +208,14 @@ impl Overview {
     fn read_boxed(&self) -> Precompiled<'_, Result<Vec<QueueStatus>>> {
         Box::pin(async move {
             let listed = self.list().await?;
-            let locations = self.choose(&listed).into_iter().map(|queue| self.locate(queue));
+            let chosen = self.choose(&listed);
+            let listed = listed.iter().map(|queue| (&*queue.name, queue)).collect();
+            let locations = chosen.into_iter().map(|queue| self.locate(queue, &listed));
             let mut entries: Vec<_> =
                 stream::iter(Vec::from_iter(locations)).buffered(MAX_CONCURRENT).try_collect().await?;
             if self.names.is_empty() {
                 remove_dead_letter_queues(&mut entries);
             }
-            let listed = listed.iter().map(|queue| (&*queue.name, queue)).collect();
             let counts = Vec::from_iter(entries.into_iter().map(|entry| self.status(entry, &listed)));
             let mut statuses: Vec<_> = stream::iter(counts).buffered(MAX_CONCURRENT).try_collect().await?;
             // A listed queue can be deleted before it is counted.
@@ -254,12 +261,12 @@ impl Overview {
         listed.iter().filter(is_chosen).filter(|queue| !has_origin(queue)).cloned().map(with_group).collect()
     }
 
-    async fn locate(&self, queue: ListedQueue) -> Result<Entry> {
+    async fn locate(&self, queue: ListedQueue, listed: &HashMap<&str, &ListedQueue>) -> Result<Entry> {
         let (options, letters) = (
             self.options_for(queue.group.as_deref()),
             self.dead_letters(&queue.name, queue.group.as_deref()),
         );
-        let location = unless_disconnected(letters.find().await)?;
+        let location = unless_disconnected(letters.find_among(listed).await)?;
         Ok(Entry { queue, options, letters, location, is_named: !self.names.is_empty() })
     }
 
@@ -269,10 +276,13 @@ impl Overview {
         let is_useful = |remark: &Remark| !self.names.is_empty() || !matches!(remark, Remark::NewGroup(_));
         let remark = counted.as_ref().ok().and_then(|counted| counted.remark.clone()).filter(is_useful);
         let keys = counted.as_ref().ok().and_then(|counted| counted.keys.as_ref());
+        let dead_letter_queue = entry.location.ok().map(|location| location.queue);
+        let behind_exchange = entry.queue.report.and_then(|report| report.behind_exchange);
         let mut status = QueueStatus {
             queue: entry.queue.name,
             group: entry.queue.group,
-            dead_letter_queue: entry.location.ok().map(|location| location.queue),
+            other_dead_letter_queue: behind_exchange.filter(|name| Some(name) != dead_letter_queue.as_ref()),
+            dead_letter_queue,
             max_per_key: keys.map(|keys| keys.max_per_key as usize),
             busiest_keys: keys.map(|keys| keys.busiest.clone()).unwrap_or_default(),
             retrying_key: keys.and_then(|keys| Some(keys.retrying.as_ref()?.key.clone())),
@@ -282,6 +292,7 @@ impl Overview {
             },
             counts: counted.map(|counted| counted.counts),
             verdict: Verdict::Unknown,
+            is_measuring: false,
             flow: None,
             stuck: None,
             blocked_key: None,
@@ -295,8 +306,13 @@ impl Overview {
 
 /// Removes the queues that have the dead letters of another entry.
 fn remove_dead_letter_queues(entries: &mut Vec<Entry>) {
+    let has_consumers =
+        |entry: &&Entry| entry.queue.report.as_ref().is_some_and(|report| report.has_consumers == Some(true));
+    let consumed: HashSet<_> = entries.iter().filter(has_consumers).map(|entry| &entry.queue.name).collect();
     let of_other = |entry: &Entry| {
-        Some(entry.location.as_ref().ok()?.queue.clone()).filter(|name| *name != entry.queue.name)
+        let location = entry.location.as_ref().ok().filter(|location| location.queue != entry.queue.name)?;
+        // An exchange can also pass messages on to further work, which needs its own verdict.
+        (!location.is_behind_exchange || !consumed.contains(&location.queue)).then(|| location.queue.clone())
     };
     let names: HashSet<_> = entries.iter().filter_map(of_other).collect();
     entries.retain(|entry| !names.contains(&entry.queue.name));

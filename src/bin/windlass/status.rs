@@ -128,6 +128,9 @@ fn describe(statuses: &[QueueStatus], lacks_api: bool) -> Output {
             text += "; some rates are unknown because the broker reports no ack count for those queues";
         }
     }
+    if statuses.iter().any(|status| status.is_measuring) {
+        text += "\n\n measuring: failing or hung handlers show only after a minute of `--watch`, or after their next retries";
+    }
     if statuses.iter().any(|status| status.max_per_key.is_some()) {
         text += "\n\n";
         text += &table(
@@ -198,6 +201,8 @@ fn describe_verdict(status: &QueueStatus) -> String {
     let verdict = match status.verdict {
         Verdict::Stuck(reason) => format!("STUCK: {reason}"),
         verdict if verdict.is_warning() => format!("WARNING: {verdict}"),
+        Verdict::Unknown if status.is_measuring => "measuring".into(),
+        verdict if status.is_measuring => format!("{verdict}, measuring"),
         verdict => verdict.to_string(),
     };
     match status.trend.and_then(describe_trend) {
@@ -255,6 +260,9 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
     if let Some(trend) = trend {
         value["growth_per_second"] = json!(trend.per_second);
         value["gone_in_seconds"] = json!(trend.gone_in.map(|time| time.as_secs()));
+    }
+    if status.is_measuring {
+        value["measuring"] = json!(true);
     }
     if let Some(limit) = status.max_per_key {
         value["max_per_key"] = json!(limit);

@@ -157,7 +157,7 @@ pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
         let is_foreign = match task {
             Task::Empty | Task::DeleteQueue => selection.has_filter(),
             _ if is_for_letters => selection.list.is_some(),
-            _ => !selection.cause.is_empty() || selection.kind.is_some(),
+            _ => selection.has_filter_for_letters(),
         };
         if is_foreign {
             return Err(app.problem(

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
+use super::editor::Preview;
 use super::selection::Selection;
-use super::text::Body;
 use crate::clock::{Clock, after};
 use crate::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -57,8 +57,8 @@ pub(super) struct Job {
     /// Only for dead letters.
     pub(super) breakdown: Option<Breakdown>,
     pub(super) caveats: Vec<String>,
-    /// The new body of an edit.
-    pub(super) preview: Option<Body>,
+    /// The changes of an edit.
+    pub(super) preview: Option<Preview>,
     pub(super) progress: watch::Receiver<Summary>,
     pub(super) stop: CancellationToken,
     status: QueueStatus,
@@ -149,7 +149,7 @@ impl Jobs {
         status: QueueStatus,
         selection: Selection,
         letters: DeadLetters,
-        preview: Option<Body>,
+        preview: Option<Preview>,
     ) -> Result<Arc<Job>> {
         let action = if task == Task::Purge { Action::Delete } else { Action::Redrive };
         let (job, progress) = self.new_job(task, status, selection);

@@ -11,15 +11,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::message::MessagePage;
 use super::page::{Failure, Frame, Page, render};
+use super::paging::{Paged, Pager};
 use super::queues::Cards;
-use super::selection::{ROWS, Selection};
+use super::selection::Selection;
 use super::text::{self, ago, number, start};
 use super::{App, actions};
-use crate::dead_letters::{Breakdown, ByAge, CauseGroup, DeadLetters, Summary, Tally};
+use crate::broker::Broker;
+use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally};
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::conditions::kind_of;
 use crate::overview::QueueStatus;
+use crate::queue::dead_letter_queue;
 use crate::source::DeadLetter;
 
 /// The number of dead letters that a page reads, unless the user asks for all.
@@ -41,6 +44,10 @@ struct QueuePage {
     selection: Selection,
     cards: Cards,
     job: Option<String>,
+    /// The queue that has the dead letters, unless it has the usual name.
+    place: Option<String>,
+    /// A further queue with dead letters, which the page does not read.
+    other_place: Option<String>,
     /// The dead letters, or the reason why there are none to show.
     found: Result<Found, String>,
 }
@@ -132,6 +139,8 @@ impl App {
 
 pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
     selection.list = None;
+    // An id is looked up in all groups, also after a click on one.
+    selection.kind.take_if(|_| !selection.id.is_empty());
     let status = app.status(&selection).await?;
     let (job, outage) = (app.jobs.running_on(&status), app.last_board(|board, now| board.outage(now)).await);
     let found = match (&job, outage) {
@@ -140,20 +149,40 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
         }
         (_, Some(_)) => Err("The dead letters cannot be read while the broker is unreachable.".to_owned()),
         _ => find(&app, &status, &selection).await.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => "This queue has no dead-letter queue.".to_owned(),
+            ErrorKind::NotFound => describe_missing(&app.overview.broker, &status),
             _ => Chain(&error).to_string(),
         }),
     };
     let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
-    Ok(render(&QueuePage { frame: app.frame(), selection, cards, job: job.map(|job| job.url("job")), found }))
+    Ok(render(&QueuePage {
+        frame: app.frame(),
+        cards,
+        job: job.map(|job| job.url("job")),
+        place: status.dead_letter_queue.filter(|name| *name != dead_letter_queue(&selection.name)),
+        other_place: status.other_dead_letter_queue,
+        selection,
+        found,
+    }))
+}
+
+fn describe_missing(broker: &Broker, status: &QueueStatus) -> String {
+    let name = status.dead_letter_queue.clone().unwrap_or_else(|| dead_letter_queue(&status.queue));
+    let missing = format!("The dead-letter queue {name} does not exist.");
+    if broker.system() != "rabbitmq" {
+        return missing;
+    }
+    let or_look_up =
+        if broker.has_catalog() { "" } else { ", or pass --admin-url to let the dashboard find it" };
+    format!(
+        "{missing} If a dead-letter exchange sends the dead letters to another queue, name that with \
+         --dead-letter-queue (in an embedded dashboard, with Overview::options){or_look_up}."
+    )
 }
 
 /// Counts the matches and keeps one page of them, in one scan.
-///
-/// A sample can lack both the newest and the oldest dead letters, so it is shown in the order of the queue.
 async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<Found> {
-    let (all, skip, now) = (selection.all(), selection.skip, app.monitor.clock.wall());
-    let (page, oldest_first) = (skip..skip.saturating_add(ROWS), selection.oldest_first);
+    let (all, now) = (selection.all(), app.monitor.clock.wall());
+    let (mut tally, mut pager) = (Tally::default(), Pager::new(selection));
     let sample = match app.overview.broker.live_facts().no_listing {
         _ if selection.read_all => None,
         Some(_) => Some(DELIVERED_SAMPLE),
@@ -161,41 +190,24 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
     };
     let read = |letters: DeadLetters| async move {
         let letters = sample.into_iter().fold(letters, DeadLetters::sample);
-        let (mut tally, mut rows, mut position) = (Tally::default(), Vec::new(), 0);
-        let limit = page.end.try_into().unwrap_or(usize::MAX);
-        let mut by_age = if oldest_first { ByAge::oldest(limit) } else { ByAge::newest(limit) };
         let note = |message| {
             tally.add(&message);
-            by_age.add(&message, Row::new(&message, &all, now));
-            if page.contains(&position) {
-                rows.push(Row::new(&message, &all, now));
-            }
-            position += 1;
+            pager.add(&message, || Row::new(&message, &all, now));
             ControlFlow::Continue(())
         };
         let summary = letters.scan(note).await?;
-        if !summary.is_sample {
-            rows = by_age.finish().skip(skip.try_into().unwrap_or(usize::MAX)).collect();
-        }
-        Ok((tally.finish(summary), rows))
+        Ok((tally.finish(summary), pager.finish()))
     };
-    let (breakdown, rows) = app.look(status, selection, read).await?;
-    let (summary, end) = (breakdown.summary, skip.saturating_add(rows.len() as u64));
-    let page = |skip| Selection { skip, ..selection.clone() }.url("queue");
+    let (breakdown, Paged { rows, range, previous, next }) = app.look(status, selection, read).await?;
     Ok(Found {
-        summary,
+        summary: breakdown.summary,
         has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
         has_keys: rows.iter().any(|row| !row.key.is_empty()),
         groups: Groups::new(&breakdown, Some(selection), now),
         rows,
-        range: format!(
-            "{} to {} of {}",
-            number(end.min(skip.saturating_add(1))),
-            number(end),
-            number(summary.done)
-        ),
-        previous: (skip > 0).then(|| page(skip.saturating_sub(ROWS))),
-        next: (end < summary.done).then(|| page(end)),
+        range,
+        previous,
+        next,
     })
 }
 
@@ -213,7 +225,7 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
         ("Attempts", letter.map(|letter| letter.attempts.to_string())),
         ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), app.monitor.clock.wall()))),
     ];
-    Ok(render(&MessagePage::new(&app, &selection.of_list(None), message, facts).await))
+    Ok(render(&MessagePage::new(&app, &selection.of_list(None), selection.whole, message, facts).await))
 }
 
 impl Row {
@@ -240,18 +252,16 @@ impl Groups {
         selection: Option<&Selection>,
         now: SystemTime,
     ) -> Self {
+        let select = |group: &CauseGroup| {
+            selection.filter(|_| !group.is_rest).map(|selection| selection.in_group(group))
+        };
         let kind = |group: &CauseGroup, (kind, count): &(String, u64)| KindCount {
-            url: selection.zip((!group.is_rest).then_some(group.key)).map(|(selection, key)| {
-                Selection { kind: Some(key), message_kind: kind.clone(), skip: 0, ..selection.clone() }
-                    .url("queue")
-            }),
+            url: select(group).map(|group| Selection { message_kind: kind.clone(), ..group }.url("queue")),
             kind: start(kind, 60),
             count: *count,
         };
         let row = |group: &CauseGroup| GroupRow {
-            url: selection.zip((!group.is_rest).then_some(group.key)).map(|(selection, key)| {
-                Selection { kind: Some(key), skip: 0, ..selection.clone() }.url("queue")
-            }),
+            url: select(group).map(|group| group.url("queue")),
             cause: group
                 .cause
                 .as_deref()

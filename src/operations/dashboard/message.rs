@@ -17,6 +17,9 @@ const MAX_HEADERS: usize = 50;
 const MAX_NAME: usize = 100;
 const MAX_VALUE: usize = 1_100;
 
+/// Replaces each of these limits if the user asks for the whole message.
+const WHOLE: usize = 1 << 20;
+
 #[derive(Template)]
 #[template(path = "message.html")]
 pub(super) struct MessagePage {
@@ -27,6 +30,10 @@ pub(super) struct MessagePage {
     facts: Vec<(&'static str, String)>,
     headers: Vec<(String, String)>,
     more_headers: usize,
+    /// True if the id, a fact or a header is cut.
+    has_cut_text: bool,
+    /// The URL of this page with long texts in full, unless it has them.
+    whole: Option<String>,
     body: Body,
     bytes: String,
 }
@@ -36,6 +43,7 @@ impl MessagePage {
     pub(super) async fn new(
         app: &App,
         all: &Selection,
+        is_whole: bool,
         message: &Message,
         facts: impl IntoIterator<Item = (&'static str, Option<String>)>,
     ) -> Self {
@@ -53,22 +61,32 @@ impl MessagePage {
             ("Key", key.json().map(Into::into)),
             ("Key not decoded", key.fault()),
         ];
-        let facts = facts
-            .into_iter()
-            .chain(properties)
-            .filter_map(|(name, value)| Some((name, start(&value?, MAX_VALUE))));
-        let headers = message.headers().iter().take(MAX_HEADERS);
+        let (room, mut has_cut_text) = (|usual| if is_whole { WHOLE } else { usual }, false);
+        let mut fit = |text: &str, usual| {
+            let shown = start(text, room(usual));
+            has_cut_text |= shown != text;
+            shown
+        };
+        let id = fit(&text::id(message, WHOLE), 200);
+        let facts = facts.into_iter().chain(properties);
+        let facts = facts.filter_map(|(name, value)| Some((name, fit(&value?, MAX_VALUE)))).collect();
+        let headers = message.headers().iter().take(room(MAX_HEADERS));
+        let headers = Vec::from_iter(
+            headers.map(|(name, value)| (fit(name, MAX_NAME), fit(&text::header(value), MAX_VALUE))),
+        );
         let body = body.unwrap_or(Cow::Borrowed(message.body()));
+        let shown = decoded.json().map_or(&*body, str::as_bytes);
+        let (selection, page) = (all.only(message), if all.list.is_some() { "message" } else { "letter" });
         Self {
             frame: app.frame(),
-            selection: all.only(message),
-            id: text::id(message, 200),
-            facts: facts.collect(),
-            headers: headers
-                .map(|(name, value)| (start(name, MAX_NAME), start(&text::header(value), MAX_VALUE)))
-                .collect(),
-            more_headers: message.headers().iter().count().saturating_sub(MAX_HEADERS),
-            body: Body::new(decoded.json().map_or(&body, str::as_bytes)),
+            whole: (!is_whole).then(|| Selection { whole: true, ..selection.clone() }.url(page)),
+            selection,
+            id,
+            facts,
+            more_headers: message.headers().len() - headers.len(),
+            headers,
+            has_cut_text,
+            body: if is_whole { Body::whole(shown) } else { Body::new(shown) },
             bytes: number(body.len() as u64),
         }
     }

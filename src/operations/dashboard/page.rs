@@ -12,7 +12,7 @@ use super::selection::{List, Selection};
 use crate::broker::{Emptying, RetryPlace};
 use crate::error::{Chain, Error, ErrorKind};
 use crate::overview::QueueStatus;
-use crate::overview::monitor::{Board, Patience};
+use crate::overview::monitor::{Board, Fault, Patience};
 
 /// A page takes each count that is due, and waits only a moment for it.
 const PATIENCE: Patience = Patience { pause: Duration::ZERO, wait: Duration::from_millis(500) };
@@ -59,11 +59,14 @@ impl App {
 
     /// Returns the status of the selected queue. No other queues than those of the overview may be read.
     pub(super) async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        if let Some(mistake) = selection.mistake() {
+            return Err(self.problem(StatusCode::BAD_REQUEST, "The selection is invalid", mistake));
+        }
         let find = |board: &Board, now| {
-            board.find(&selection.name, selection.group()).cloned().ok_or(board.outage(now))
+            board.find(&selection.name, selection.group()).cloned().ok_or(board.fault(now))
         };
-        self.board(find).await.map_err(|outage| match outage {
-            Some(outage) => self.problem(StatusCode::BAD_GATEWAY, "The broker is unreachable", outage),
+        self.board(find).await.map_err(|fault| match fault {
+            Some(Fault { title, text }) => self.problem(StatusCode::BAD_GATEWAY, title, text),
             None => self.problem(
                 StatusCode::NOT_FOUND,
                 "No such queue",
@@ -107,9 +110,9 @@ impl App {
 #[template(path = "failure.html")]
 pub(super) struct Failure {
     frame: Frame,
-    status: StatusCode,
-    title: &'static str,
-    text: String,
+    pub(super) status: StatusCode,
+    pub(super) title: &'static str,
+    pub(super) text: String,
 }
 
 impl IntoResponse for Failure {

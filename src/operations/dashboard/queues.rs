@@ -1,5 +1,6 @@
 //! The live counts: of all queues, and of one.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use super::page::{Frame, render};
 use super::selection::{List, Selection};
 use super::text::{self, number};
 use crate::error::{Chain, Escaped};
-use crate::overview::monitor::Board;
+use crate::overview::monitor::{Board, Fault};
 use crate::overview::{Count, Counts, Flow, History, QueueStatus, Verdict};
 use crate::text::age;
 
@@ -34,10 +35,12 @@ const UNKNOWN: &str = "?";
 #[derive(Template)]
 #[template(path = "cards.html")]
 pub(super) struct Cards {
-    outage: Option<String>,
+    fault: Option<Fault>,
     /// The title and the text of the warning for a queue that needs a look.
     warning: Option<(String, &'static str)>,
     remark: Option<String>,
+    /// The queues whose verdict is not known yet.
+    measuring: Option<String>,
     max_per_key: Option<usize>,
     /// Each with its number of messages, and the URL that lists them.
     busiest_keys: Vec<(String, String, Option<String>)>,
@@ -64,6 +67,9 @@ struct Row {
     /// Each with the URL of its list, if it has one.
     cells: Vec<(Cell, Option<String>)>,
     verdict: Verdict,
+    is_measuring: bool,
+    /// True if it has unfinished messages.
+    is_busy: bool,
     /// Each with its label.
     rates: [(&'static str, String); 2],
     trend: Option<String>,
@@ -106,10 +112,10 @@ pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Qu
 
 impl Queues {
     fn new(app: &App, board: &Board, now: Instant) -> Self {
-        let outage = board.outage(now);
+        let fault = board.fault(now);
         let listable = app.frame().lists;
         let row = |status: &QueueStatus| {
-            let counts = status.counts.as_ref().ok().filter(|_| outage.is_none());
+            let counts = status.counts.as_ref().ok().filter(|_| fault.is_none());
             let selection = Selection::of(&status.queue, status.group.as_deref());
             let lists = [Some(List::Ready), Some(List::Delayed), Some(List::InFlight), None];
             let with_url = |(cell, list): (Cell, Option<List>)| {
@@ -120,6 +126,9 @@ impl Queues {
                 cells: cells(counts).into_iter().zip(lists).map(with_url).collect(),
                 selection,
                 verdict: counts.map_or(Verdict::Unknown, |_| status.verdict),
+                is_measuring: counts.is_some() && status.is_measuring,
+                is_busy: counts
+                    .is_some_and(|counts| counts.backlog() > 0 || counts.delayed().value() > Some(0)),
                 rates: rates(counts.and(status.flow)),
                 trend: counts.and(status.trend).and_then(text::trend),
                 remark: counts.and(status.remark()),
@@ -129,32 +138,37 @@ impl Queues {
                     .counts
                     .as_ref()
                     .err()
-                    .filter(|_| outage.is_none())
+                    .filter(|_| fault.is_none())
                     .map(|error| Chain(error).to_string()),
                 job: app.jobs.running_on(status).map(|job| job.url("job")),
             }
         };
         let mut rows: Vec<_> = board.queues.iter().map(row).collect();
-        rows.sort_by_key(|row| (!matches!(row.verdict, Verdict::Stuck(_)), !row.verdict.is_warning()));
+        rows.sort_by_key(|Row { verdict, is_measuring, is_busy, .. }| {
+            let is_stuck = matches!(verdict, Verdict::Stuck(_));
+            Reverse((is_stuck, verdict.is_warning(), *is_measuring, *is_measuring && *is_busy))
+        });
         let warnings = rows.iter().filter(|row| row.verdict.is_warning()).count() as u64;
         let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
-        Self { rows, uncounted, warnings, cards: Cards::new(board, &board.totals, outage, now) }
+        let mut cards = Cards::new(board, &board.totals, fault, now);
+        let measuring = rows.iter().filter(|row| row.is_measuring).count() as u64;
+        cards.measuring = (measuring > 0).then(|| text::several(measuring, "queue"));
+        Self { rows, uncounted, warnings, cards }
     }
 }
 
 impl Cards {
     pub(super) fn of_queue(board: &Board, selection: &Selection, now: Instant) -> Self {
         let Some(status) = board.find(&selection.name, selection.group()) else {
-            return Self::new(
-                board,
-                &History::new(),
-                board.outage(now).or(Some("The queue no longer exists.".into())),
-                now,
-            );
+            let gone = Fault { title: "The queue no longer exists", text: "It was deleted.".into() };
+            return Self::new(board, &History::new(), board.fault(now).or(Some(gone)), now);
         };
-        let error = status.counts.as_ref().err().map(|error| Chain(error).to_string());
-        let mut cards = Self::new(board, board.history(status), board.outage(now).or(error), now);
-        if let (Ok(counts), None) = (&status.counts, &cards.outage) {
+        let error = status.counts.as_ref().err();
+        let own = error
+            .map(|error| Fault { title: "This queue cannot be counted", text: Chain(error).to_string() });
+        let mut cards = Self::new(board, board.history(status), board.fault(now).or(own), now);
+        if let (Ok(counts), None) = (&status.counts, &cards.fault) {
+            cards.measuring = status.is_measuring.then(|| "this queue".into());
             cards.warning = advice(status.verdict);
             cards.remark = status.remark();
             cards.max_per_key = status.max_per_key;
@@ -176,9 +190,9 @@ impl Cards {
         cards
     }
 
-    fn new(board: &Board, history: &History, outage: Option<String>, now: Instant) -> Self {
+    fn new(board: &Board, history: &History, fault: Option<Fault>, now: Instant) -> Self {
         let none = board.queues.is_empty().then(Counts::default);
-        let counts = history.back().and_then(|(_, counts)| *counts).or(none).filter(|_| outage.is_none());
+        let counts = history.back().and_then(|(_, counts)| *counts).or(none).filter(|_| fault.is_none());
         let card = |(cell, (.., number)): (Cell, (_, _, Number))| {
             let chart = Chart::new(history, number, now);
             let caption = match &*cell.value {
@@ -195,7 +209,8 @@ impl Cards {
             .map(|oldest| format!("The oldest unfinished message has waited for {}.", age(oldest)));
         let note = Vec::from_iter(oldest.into_iter().chain(counted)).join(" ");
         Self {
-            outage,
+            fault,
+            measuring: None,
             warning: None,
             remark: None,
             max_per_key: None,

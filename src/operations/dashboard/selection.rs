@@ -1,21 +1,26 @@
 //! The query of a URL that selects a queue, and some of its dead letters or waiting messages.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use crate::dead_letters::DeadLetters;
+use crate::dead_letters::{CauseGroup, DeadLetters};
 use crate::live::WaitingMessages;
 use crate::message::Message;
 use crate::operations::conditions::{Conditions, fingerprint};
 use crate::overview::Overview;
+use crate::text::shorten;
 
 /// The number of messages on a page.
 pub(super) const ROWS: u64 = 25;
 
 /// The length of the longest id or key in a URL. A page has many URLs.
 const LONGEST_ID: usize = 256;
+
+/// The number of characters in the label of a group, which is a part of many URLs, too.
+const LONGEST_LABEL: usize = 80;
 
 /// A list of waiting messages.
 #[derive(Clone, Copy, PartialEq, Deserialize)]
@@ -61,16 +66,33 @@ pub(super) struct Selection {
     pub(super) header: String,
     pub(super) text: String,
     pub(super) id: String,
+    /// Ages of dead letters, such as `12h`.
+    pub(super) older_than: String,
+    pub(super) newer_than: String,
     /// The key of one group of a breakdown.
     pub(super) kind: Option<u64>,
+    /// The cause and the error of that group, for people.
+    pub(super) label: String,
     /// The fingerprint of one message.
     pub(super) letter: Option<u64>,
-    /// The number of matches before the shown ones.
+    /// The [place](super::paging) of the first shown dead letter.
+    pub(super) from: String,
+    /// The number of matches between that place, or the start, and the shown ones.
     pub(super) skip: u64,
-    /// True if dead letters are shown in the order of their queue, and not the newest first.
+    /// True if the oldest dead letters are shown first, and not the newest.
     pub(super) oldest_first: bool,
     /// True if the page reads all dead letters, however long that takes.
     pub(super) read_all: bool,
+    /// True if the page of a message shows long texts in full.
+    pub(super) whole: bool,
+}
+
+/// A condition of a selection, as a page shows it.
+pub(super) struct Filter {
+    pub(super) name: &'static str,
+    pub(super) value: String,
+    /// The URL of the list without this condition.
+    pub(super) removal: String,
 }
 
 impl Selection {
@@ -105,26 +127,81 @@ impl Selection {
             .then(|| Self { key: key.into(), ..self.of_list(Some(List::Ready)) }.list_url())
     }
 
-    pub(super) fn reversed(&self) -> Self {
-        Self { oldest_first: !self.oldest_first, skip: 0, ..self.clone() }
+    fn first_page(&self) -> Self {
+        Self { from: String::new(), skip: 0, ..self.clone() }
     }
 
-    pub(super) fn newest_first(&self) -> Self {
-        Self { oldest_first: false, ..self.clone() }
+    /// Narrows the selection to a group. An id would overrule that.
+    pub(super) fn in_group(&self, CauseGroup { key, cause, error, .. }: &CauseGroup) -> Self {
+        let cause = cause.as_deref().unwrap_or("unknown cause");
+        let label = error.as_ref().map_or(cause.into(), |error| format!("{cause}: {error}"));
+        Self {
+            kind: Some(*key),
+            label: shorten(&label, LONGEST_LABEL),
+            id: String::new(),
+            ..self.first_page()
+        }
+    }
+
+    pub(super) fn reversed(&self) -> Self {
+        Self { oldest_first: !self.oldest_first, ..self.first_page() }
     }
 
     pub(super) fn reading_all(&self) -> Self {
-        Self { read_all: true, skip: 0, ..self.clone() }
+        Self { read_all: true, ..self.first_page() }
     }
 
     pub(super) fn has_filter(&self) -> bool {
-        *self
-            != Self {
-                skip: self.skip,
-                oldest_first: self.oldest_first,
-                read_all: self.read_all,
-                ..self.all()
-            }
+        self.filter_fields().iter().any(|(.., value)| !value.is_empty())
+    }
+
+    /// Returns true if it has a condition that waiting messages cannot meet.
+    pub(super) fn has_filter_for_letters(&self) -> bool {
+        self.kind.is_some()
+            || [&self.cause, &self.older_than, &self.newer_than].iter().any(|text| !text.is_empty())
+    }
+
+    /// Returns the parameter, the name and the value of each condition. An empty value is not set.
+    fn filter_fields(&self) -> [(&'static str, &'static str, String); 11] {
+        let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
+        [
+            ("cause", "Cause", self.cause.clone()),
+            ("message_kind", "Kind", self.message_kind.clone()),
+            ("key", "Key", self.key.clone()),
+            ("error", "Text in the error", self.error.clone()),
+            ("header", "Header", self.header.clone()),
+            ("text", "Text in the body", self.text.clone()),
+            ("id", "Id", self.id.clone()),
+            ("older_than", "Older than", self.older_than.clone()),
+            ("newer_than", "Newer than", self.newer_than.clone()),
+            ("kind", "Cause and error", number(self.kind)),
+            ("letter", "Only", number(self.letter)),
+        ]
+    }
+
+    /// Returns the conditions that are set.
+    pub(super) fn filters(&self) -> Vec<Filter> {
+        let filter = |(parameter, name, value)| Filter {
+            name,
+            value: match parameter {
+                "kind" => given(&self.label).unwrap_or("one group").into(),
+                "letter" => "one message".into(),
+                _ => value,
+            },
+            removal: self.first_page().url_without(self.list_page(), parameter),
+        };
+        self.filter_fields().into_iter().filter(|(.., value)| !value.is_empty()).map(filter).collect()
+    }
+
+    /// Returns the reason why the selection cannot be applied.
+    pub(super) fn mistake(&self) -> Option<String> {
+        if self.list.is_some() && self.has_filter_for_letters() {
+            return Some("Only dead letters can be selected by their cause or their age.".into());
+        }
+        let wrong = [&self.older_than, &self.newer_than]
+            .into_iter()
+            .find(|text| matches!(age(text), Some(Err(_))))?;
+        Some(format!("\"{}\" is not an age. Go back, and enter one like 30m, 12h or 7d.", shorten(wrong, 40)))
     }
 
     pub(super) fn is_delayed(&self) -> bool {
@@ -147,16 +224,19 @@ impl Selection {
 
     fn conditions(&self) -> Conditions {
         let list = |text| Vec::from_iter(given(text).map(String::from));
-        let header = |header: &str| match header.split_once('=') {
-            Some((name, value)) => (name.into(), Some(value.into())),
-            None => (header.into(), None),
+        let mut headers = match self.header.split_once('=') {
+            Some((name, value)) => {
+                Vec::from([value, value.trim()].map(|value| (name.trim().into(), Some(value.into()))))
+            }
+            None => Vec::from_iter(given(&self.header).map(|name| (name.trim().into(), None))),
         };
+        headers.dedup();
         Conditions {
-            ids: list(&self.id),
-            kinds: list(&self.message_kind),
-            keys: list(&self.key),
+            ids: spellings(&self.id),
+            kinds: spellings(&self.message_kind),
+            keys: spellings(&self.key),
             errors: list(&self.error),
-            headers: given(&self.header).map(header).into_iter().collect(),
+            headers,
             texts: list(&self.text),
             fingerprints: self.letter.map(|fingerprint| Arc::new([fingerprint].into())),
         }
@@ -168,7 +248,15 @@ impl Selection {
 
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
-        given(&self.cause).into_iter().fold(letters, DeadLetters::cause).limit(self.limit())
+        let letters = spellings(&self.cause).into_iter().fold(letters, DeadLetters::cause);
+        match (age(&self.older_than).transpose(), age(&self.newer_than).transpose()) {
+            (Ok(older), Ok(newer)) => letters
+                .older_than(older.unwrap_or(Duration::ZERO))
+                .newer_than(newer.unwrap_or(Duration::MAX))
+                .limit(self.limit()),
+            // A page reports this mistake before it gets here.
+            _ => letters.limit(0),
+        }
     }
 
     pub(super) fn waiting(&self, overview: &Overview) -> WaitingMessages {
@@ -184,32 +272,40 @@ impl Selection {
         .limit(self.limit())
     }
 
+    fn list_page(&self) -> &'static str {
+        if self.list.is_some() { "messages" } else { "queue" }
+    }
+
     /// Returns the relative URL of the page that lists this selection.
     pub(super) fn list_url(&self) -> String {
-        self.url(if self.list.is_some() { "messages" } else { "queue" })
+        self.url(self.list_page())
     }
 
     /// Returns the relative URL of a page for this selection.
     pub(super) fn url(&self, page: &str) -> String {
-        let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
-        let fields: [(&str, &str); 15] = [
+        self.url_without(page, "")
+    }
+
+    fn url_without(&self, page: &str, parameter: &str) -> String {
+        let (filters, skip) = (self.filter_fields(), self.skip.to_string());
+        let flag = |is_set| if is_set { "true" } else { "" };
+        let has_group = self.kind.is_some() && parameter != "kind";
+        let place: [(&str, &str); 4] = [
             ("name", &self.name),
             ("group", &self.group),
             ("list", self.list_name()),
-            ("cause", &self.cause),
-            ("message_kind", &self.message_kind),
-            ("key", &self.key),
-            ("error", &self.error),
-            ("header", &self.header),
-            ("text", &self.text),
-            ("id", &self.id),
-            ("kind", &number(self.kind)),
-            ("letter", &number(self.letter)),
-            ("skip", &number(Some(self.skip).filter(|skip| *skip > 0))),
-            ("oldest_first", if self.oldest_first { "true" } else { "" }),
-            ("read_all", if self.read_all { "true" } else { "" }),
+            ("label", if has_group { &self.label } else { "" }),
         ];
-        let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+        let view: [(&str, &str); 5] = [
+            ("from", &self.from),
+            ("skip", if self.skip > 0 { &skip } else { "" }),
+            ("oldest_first", flag(self.oldest_first)),
+            ("read_all", flag(self.read_all)),
+            ("whole", flag(self.whole)),
+        ];
+        let fields =
+            place.into_iter().chain(filters.iter().map(|(name, _, value)| (*name, &**value))).chain(view);
+        let fields = fields.filter(|(name, value)| !value.is_empty() && *name != parameter);
         let fields =
             fields.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
         format!("{page}?{}", Vec::from_iter(fields).join("&"))
@@ -218,4 +314,15 @@ impl Selection {
 
 fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
+}
+
+/// Returns a name as it was entered, and without the spaces that copying often adds around it.
+fn spellings(text: &str) -> Vec<String> {
+    let mut spellings = Vec::from_iter([text, text.trim()].into_iter().filter_map(given).map(String::from));
+    spellings.dedup();
+    spellings
+}
+
+fn age(text: &str) -> Option<Result<Duration, humantime::DurationError>> {
+    given(text).map(|text| humantime::parse_duration(text.trim()))
 }

@@ -14,6 +14,9 @@ use crate::text::{age, cut, deceptive};
 const MAX_TEXT: usize = 32 << 10;
 const MAX_BINARY: usize = 4 << 10;
 
+/// The factor by which these limits grow if the user asks for the whole body.
+const WHOLE: usize = 64;
+
 /// The size of the longest character in bytes.
 const MAX_CHARACTER: usize = 4;
 
@@ -124,11 +127,20 @@ pub(super) struct Body {
 
 impl Body {
     pub(super) fn new(bytes: &[u8]) -> Self {
+        Self::within(bytes, MAX_TEXT, MAX_BINARY)
+    }
+
+    /// Like [`new`](Self::new), with as much as a browser can still lay out.
+    pub(super) fn whole(bytes: &[u8]) -> Self {
+        Self::within(bytes, MAX_TEXT * WHOLE, MAX_BINARY * WHOLE)
+    }
+
+    fn within(bytes: &[u8], max_text: usize, max_binary: usize) -> Self {
         let Ok(text) = str::from_utf8(bytes) else {
-            let shown = &bytes[..bytes.len().min(MAX_BINARY)];
+            let shown = &bytes[..bytes.len().min(max_binary)];
             return Self { kind: "binary", text: hex_dump(shown), is_cut: shown.len() < bytes.len() };
         };
-        let start = cut(text, MAX_TEXT * MAX_CHARACTER);
+        let start = cut(text, max_text * MAX_CHARACTER);
         let is_json = match serde_json::from_str::<IgnoredAny>(start) {
             Ok(_) => true,
             Err(error) => {
@@ -136,7 +148,9 @@ impl Body {
             }
         };
         let (kind, formatted) = if is_json { ("JSON", indent(start)) } else { ("text", start.to_owned()) };
-        let shown = fitting(&formatted, MAX_TEXT);
+        // A body that fits must not be cut because of its indentation.
+        let indentation = if text.len() <= max_text { formatted.len().saturating_sub(text.len()) } else { 0 };
+        let shown = fitting(&formatted, max_text + indentation.min(3 * max_text));
         Self {
             kind,
             is_cut: start.len() < text.len() || shown.len() < formatted.len(),

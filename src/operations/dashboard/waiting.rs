@@ -139,7 +139,7 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
     ];
     let all =
         selection.of_list(selection.list.or(Some(if *is_delayed { List::Delayed } else { List::Ready })));
-    Ok(render(&MessagePage::new(&app, &all, message, facts).await))
+    Ok(render(&MessagePage::new(&app, &all, selection.whole, message, facts).await))
 }
 
 fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTime) -> String {

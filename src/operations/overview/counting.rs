@@ -49,13 +49,16 @@ impl Entry {
     ) -> Result<Counted> {
         let location = self.location.as_ref().ok();
         let dead_report = location.and_then(|location| listed.get(&*location.queue)?.report.as_deref());
-        let survey = self.survey(broker, dead_report.is_some()).await?;
+        // The queue behind an exchange can belong to other programs, so it shows nothing else about this one.
+        let is_behind_exchange = location.is_some_and(|location| location.is_behind_exchange);
+        let own_report = dead_report.filter(|_| !is_behind_exchange);
+        let survey = self.survey(broker, own_report.is_some()).await?;
         let found_letters = self.count_dead_letters(dead_report).await?;
         let dead_letters = found_letters.unwrap_or_else(|| self.count_of_missing());
         let oldest = self.age_of_oldest(broker, &survey).await?;
         let oldest_unfinished = oldest.max(survey.oldest_other);
         let key_wait = survey.keys.as_ref().and_then(|keys| keys.oldest);
-        let counts = Counts {
+        let mut counts = Counts {
             ready: survey.ready(),
             delayed: survey.delayed(),
             in_flight: survey.in_flight(),
@@ -72,15 +75,22 @@ impl Entry {
             oldest_retry: survey.oldest_retry,
             hides_retries: survey.hides_retries,
         };
-        let has_letters_of_others = location.is_some_and(|location| location.queue == self.queue.name)
-            || origin_of(&self.queue.name).is_some();
+        let is_own_location = location.is_some_and(|location| location.queue == self.queue.name);
+        // These are the dead letters of a deleted queue, which are no backlog as well.
+        if is_own_location && !self.is_named {
+            counts = counts.only_dead_letters();
+        }
+        let has_letters_of_others = is_own_location || origin_of(&self.queue.name).is_some();
         // A dead-letter queue of its own shows that a queue is meant for a consumer.
-        let purpose =
-            if found_letters.is_some() { Purpose::Work } else { self.purpose(broker, &survey).await? };
+        let purpose = if found_letters.is_some() && !is_behind_exchange {
+            Purpose::Work
+        } else {
+            self.purpose(broker, &survey).await?
+        };
         let signs = Signs {
             totals: survey.totals.filter(|_| broker.live_facts().has_totals),
             recent: self.queue.report.as_ref().filter(|report| report.totals.is_some()).and_then(|report| {
-                let dead_letters = dead_report.map_or(&[][..], |report| &report.steps);
+                let dead_letters = own_report.map_or(&[][..], |report| &report.steps);
                 Recent::of(&report.steps, dead_letters, report.is_marked_failing)
             }),
             key_wait,
@@ -91,12 +101,12 @@ impl Entry {
             may_be_timer: purpose == Purpose::Timer,
             is_paused: survey.remark == Some(Remark::Paused),
             has_unsent: survey.oldest_retry >= Some(WINDOW) && self.is_outbox(broker).await?,
-            shares_dead_letters: self.options.dead_letter_queue.is_some(),
+            shares_dead_letters: self.options.dead_letter_queue.is_some() || is_behind_exchange,
             delays_are_retries: broker.live_facts().retries == RetryPlace::OnlyDelayed,
             ..Signs::default()
         };
         let is_final = has_letters_of_others || purpose == Purpose::Log;
-        let remark = survey.remark.or_else(|| self.threatened(dead_report, is_final).map(Remark::Policies));
+        let remark = survey.remark.or_else(|| self.threatened(own_report, is_final).map(Remark::Policies));
         Ok(Counted { counts, signs, remark, keys: survey.keys })
     }
 

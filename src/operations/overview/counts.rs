@@ -88,6 +88,17 @@ impl Counts {
         self.backlog().saturating_add(self.delayed.value().unwrap_or(0))
     }
 
+    /// Returns the numbers of a dead-letter queue, with each of its messages only as a dead letter.
+    pub(super) fn only_dead_letters(self) -> Self {
+        Self {
+            ready: self.ready.with_value(0),
+            in_flight: self.in_flight.with_value(0),
+            oldest: None,
+            oldest_unfinished: None,
+            ..self
+        }
+    }
+
     /// Adds the numbers of another queue. A total that lacks some queues is approximate.
     pub(super) fn plus(self, other: Self) -> Self {
         let sum = |one, other| match (one, other) {

@@ -10,8 +10,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::history::{self, Histories, History};
 use super::{Counts, Overview, QueueStatus};
+use crate::broker::Broker;
 use crate::clock::{Clock, after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::source::Health;
 
 /// The shortest pause between two counts.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -41,6 +43,8 @@ pub(crate) struct Board {
     pub(crate) queues: Vec<QueueStatus>,
     /// The reason why the last count has failed as a whole.
     failure: Option<Error>,
+    /// The result of the last ping. Only a broker with a management API gets one, because either can fail alone.
+    broker_responds: Option<bool>,
     /// The end of the last successful count, and the time that it took.
     pub(crate) counted_at: Option<Instant>,
     took: Duration,
@@ -69,7 +73,7 @@ impl Monitor {
             let (overview, board, clock) =
                 (self.overview.clone(), self.board.clone(), Arc::clone(&self.clock));
             let count = tokio::spawn(async move {
-                let queues = overview.read().await;
+                let (queues, ()) = tokio::join!(overview.read(), ping(&overview.broker, &board));
                 board.send_modify(|board| board.end(queues, clock.now()));
             });
             *self.counting.lock() = Some(AbortOnDropHandle::new(count));
@@ -78,6 +82,13 @@ impl Monitor {
         let counted = async { board.wait_for(|board| board.started_at.is_none()).await.is_ok() };
         within(&*self.clock, if is_first { SILENCE } else { patience.wait }, counted).await;
         read(&self.board.borrow(), self.clock.now())
+    }
+}
+
+async fn ping(broker: &Broker, board: &watch::Sender<Board>) {
+    if broker.has_catalog() {
+        let responds = broker.health().await == Health::Ready;
+        board.send_modify(|board| board.broker_responds = Some(responds));
     }
 }
 
@@ -126,7 +137,10 @@ impl Board {
             (self.counted_at, self.took) = (Some(now), pause / 4);
         }
         for error in self.errors().difference(&known) {
-            tracing::warn!(target: "windlass::overview", error = %Escaped(error), "failed to read the queue counts; retrying at the next scrape or page view");
+            tracing::warn!(
+                target: "windlass::overview", error = %Escaped(error), broker_responds = self.broker_responds,
+                "failed to read the queue counts; retrying at the next scrape or page view"
+            );
         }
         let total = self.total();
         history::add(&mut self.totals, total, now);
@@ -145,6 +159,8 @@ impl Board {
         let mut dead_letter_queues = HashSet::new();
         let own = self.queues.iter().filter(|_| self.failure.is_none()).filter_map(|status| {
             let counts = *status.counts.as_ref().ok()?;
+            let is_dead_letter_queue = status.dead_letter_queue.as_ref() == Some(&status.queue);
+            let counts = if is_dead_letter_queue { counts.only_dead_letters() } else { counts };
             // Queues can share their dead-letter queue.
             let is_repeated = counts.dead_letters.value().is_some()
                 && !dead_letter_queues.insert(&status.dead_letter_queue);
@@ -165,15 +181,55 @@ impl Board {
     }
 }
 
+/// The reason why a page has no counts.
+#[cfg(feature = "dashboard")]
+pub(crate) struct Fault {
+    pub(crate) title: &'static str,
+    pub(crate) text: String,
+}
+
 #[cfg(feature = "dashboard")]
 impl Board {
-    /// Returns the reason why no counts are known now.
+    /// Returns the sign that the broker itself is unreachable.
     pub(crate) fn outage(&self, now: Instant) -> Option<String> {
+        let is_unreachable = |error: &&Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Closed | ErrorKind::Other
+            )
+        };
+        let failure = self.failure.as_ref().filter(is_unreachable).map(|error| Chain(error).to_string());
+        let silence = self.silence(now).map(|time| format!("It has not responded for {} s.", time.as_secs()));
+        failure.or(silence).filter(|_| self.broker_responds != Some(true))
+    }
+
+    /// Returns the reason why no counts are known now.
+    pub(crate) fn fault(&self, now: Instant) -> Option<Fault> {
+        const UNCOUNTED: &str = "The queues cannot be counted";
         let counts = || self.queues.iter().map(|status| status.counts.as_ref());
         let of_all = counts().find_map(Result::err).filter(|_| counts().all(|counts| counts.is_err()));
-        let silence =
-            self.silence(now).map(|time| format!("The broker has not responded for {} s.", time.as_secs()));
-        self.failure.as_ref().or(of_all).map(|error| Chain(error).to_string()).or(silence)
+        let (title, text) = match (self.outage(now), self.failure.as_ref().or(of_all)) {
+            (Some(text), _) => ("The broker is unreachable", text),
+            (None, Some(error))
+                if self.broker_responds == Some(true) && error.operation() == "list queues" =>
+            {
+                (
+                    "The management API is unavailable",
+                    format!("The broker responds, but its queues cannot be counted: {}", Chain(error)),
+                )
+            }
+            (None, Some(error)) => (UNCOUNTED, Chain(error).to_string()),
+            (None, None) => {
+                let seconds = self.silence(now)?.as_secs();
+                (
+                    UNCOUNTED,
+                    format!(
+                        "The broker responds, but its management API or a queue has not for {seconds} s."
+                    ),
+                )
+            }
+        };
+        Some(Fault { title, text })
     }
 
     pub(crate) fn find(&self, queue: &str, group: Option<&str>) -> Option<&QueueStatus> {

@@ -32,6 +32,9 @@ pub(super) struct Signs {
     pub(super) stuck_after: Duration,
 }
 
+/// A pause between two counts is a gap if it is this many times as long as the one before.
+const GAP: u32 = 5;
+
 #[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
@@ -82,6 +85,10 @@ pub(super) struct Tracker {
     meter: Meter,
     /// The time since the first count.
     watched: Duration,
+    /// The time since the last gap in the counts, as while no page was open.
+    observed: Streak,
+    /// The time between the last two counts.
+    pace: Duration,
     /// True if the last two counts differ by any sign of a settlement.
     has_moved: bool,
     /// The queue has had a backlog, and has shown no sign of a settlement.
@@ -105,6 +112,8 @@ impl Tracker {
         self.record(sample);
         status.flow = self.meter.flow();
         status.verdict = self.verdict(&sample);
+        status.is_measuring =
+            matches!(status.verdict, Verdict::Unknown | Verdict::Delayed) && self.is_measuring(&sample);
         status.stuck = if let Verdict::Stuck(reason) = status.verdict { Some(reason) } else { None };
         let is_behind_retry = self.retry_wait(&sample).map(Verdict::KeyBlocked) == Some(status.verdict);
         status.blocked_key = status.retrying_key.clone().filter(|_| is_behind_retry);
@@ -148,6 +157,8 @@ impl Tracker {
         self.is_new_retry =
             last.signs.retry_wait.is_none() || is_replaced(last.signs.retry_wait, signs.retry_wait, elapsed);
         self.watched += elapsed;
+        self.observed.extend_if(elapsed <= self.pace.max(SHORTEST) * GAP, elapsed);
+        self.pace = elapsed;
         self.quiet.extend_if(is_quiet, attended);
         self.untouched
             .extend_if(is_quiet && counts.known_ready() > 0 && counts.in_flight.value() == Some(0), attended);
@@ -182,6 +193,17 @@ impl Tracker {
         let stall =
             self.stall(sample).filter(|_| blocked_for.is_none() || counts.in_flight.value() != Some(0));
         stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(sample))
+    }
+
+    /// Returns true if all calls could be failing or hanging, and the counts so far could not have shown it.
+    fn is_measuring(&self, Sample { counts, signs, .. }: &Sample) -> bool {
+        let is_early = match signs.totals {
+            Some(_) => self.observed.0 < WINDOW,
+            // Without counters, only waiting messages can show a fault.
+            None => counts.unfinished() > 0 && self.observed.0 < Growth::PERIOD * 5,
+        };
+        let awaits_retries = counts.oldest_retry.is_some() && counts.unfinished() >= FAILING_MESSAGES;
+        is_early || awaits_retries
     }
 
     fn blocked_for(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Option<Duration> {

@@ -48,7 +48,7 @@ async fn the_token_in_an_address_becomes_a_cookie_that_works_behind_a_proxy_with
     let web = Web::serve(shop().0).await;
     let (cookie, page) = log_in(&web, &format!("queue?name=orders&token={TOKEN}")).await;
     assert!(page == "queue?name=orders" && !cookie.contains(TOKEN), "{page} {cookie}");
-    let (stranger, cookies) = (web.stranger(), format!("theme=größe; {cookie}; a=b"));
+    let (stranger, cookies) = (web.stranger(), format!("theme=dark; {cookie}; a=b"));
     let form = [("cookie", &*cookies), ("origin", "http://queues.example")];
     assert_eq!(status(&stranger, Method::POST, "plan-purge?name=orders", &form).await, 303);
     let from_other_port = [("cookie", &*cookies), ("sec-fetch-site", "same-site")];

@@ -212,14 +212,14 @@ async fn the_page_of_a_long_dead_letter_queue_reads_only_its_start_and_says_so()
     assert!(!web.get("queue?name=orders&id=m-1").await.contains("partial"), "it has read all");
 
     (0..2).for_each(|_| dead_letters.publish(letter("late", "panic", "")));
-    for (filter, text) in [("", ">m-0<"), ("&cause=panic", "0 of the first 1,000 dead letters")] {
+    for (filter, text) in [("", ">m-999<"), ("&cause=panic", "0 of the first 1,000 dead letters")] {
         reads.store(0, Ordering::SeqCst);
         let page = web.get(&format!("queue?name=orders{filter}")).await;
         assert_eq!(reads.load(Ordering::SeqCst), 1_000);
         for text in [text, "This summary is partial", "has 1,002 dead letters", "read_all=true"] {
             assert!(page.contains(text), "{text}: {page}");
         }
-        assert!(!page.contains("Newest first") && !page.contains("another consumer"), "{page}");
+        assert!(!page.contains("Newest first<") && !page.contains("another consumer"), "{page}");
         assert_eq!(page.contains("plan-purge"), page.contains("apply to the whole queue"));
     }
     let page = web.get("queue?name=orders&cause=panic&read_all=true").await;

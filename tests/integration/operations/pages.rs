@@ -12,7 +12,7 @@ use crate::dashboard::letter;
 use crate::web::Web;
 
 /// Returns the first link of a page that starts with this text.
-fn link(page: &str, start: &str) -> String {
+pub(crate) fn link(page: &str, start: &str) -> String {
     let rest = page.split(&format!("href=\"{start}")).nth(1).unwrap_or_else(|| panic!("{start}: {page}"));
     format!("{start}{}", rest.split('"').next().unwrap().replace("&#38;", "&"))
 }

@@ -37,7 +37,7 @@ await run(async (page, arrive) => {
     await click('link', 'Edit…');
     await arrive('Edit typo');
     const body = page.getByLabel('Body');
-    assert.equal(await body.inputValue(), '\n{"item": "</textarea>\\u202e"}');
+    assert.equal(await body.inputValue(), '\n{"item": "</textarea>⟨U+202E⟩"}');
     await body.fill('{"item": ');
     await click('button', 'Redrive…');
     await page.getByText('The edit is invalid').waitFor();
