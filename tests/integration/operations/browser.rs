@@ -84,7 +84,7 @@ const CSV: &str = "item,price\r\nlamp,12\u{a0}000\r\n";
 
 /// Creates the queues that `night.mjs` expects.
 async fn prepare_the_night(site: &Site) {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let now = site.broker.clock().wall().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let of = |queue: &'static str, id: &str, cause| {
         letter(id, cause, "declined").with_header("windlass-origin-queue", queue)
     };
