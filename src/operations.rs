@@ -7,11 +7,13 @@ mod conditions;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 pub mod dead_letters;
+mod failure;
 #[cfg(feature = "json")]
 pub mod json_lines;
 pub mod live;
 pub mod overview;
 mod pacer;
+mod scope;
 #[doc(hidden)]
 pub mod transfer;
 mod wording;

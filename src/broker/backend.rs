@@ -258,9 +258,9 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Empties a queue with a command of the broker.
+    /// Empties a queue with a command of the broker, and returns the number of deleted messages.
     #[doc(hidden)]
-    fn empty<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<()>> {
+    fn empty<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<u64>> {
         fail(unsupported("empty queue"))
     }
 }

@@ -9,6 +9,8 @@ pub enum Fix {
     CreateSqliteFile,
     NameQueues,
     NameConsumer,
+    NameDeadLetterQueue,
+    FindDeadLetterQueue,
     LookUpVariables,
     CheckAdminLogin,
     CheckAdminCertificates,
@@ -31,6 +33,10 @@ impl Fix {
             }
             Self::NameConsumer => {
                 "set the `group` option to the name of a durable consumer, or create one with `nats consumer add`"
+            }
+            Self::NameDeadLetterQueue => "name that one with `dead_letter_queue`",
+            Self::FindDeadLetterQueue => {
+                "name that one with `dead_letter_queue`, or let `Connector::management_api` find it"
             }
             Self::LookUpVariables => "for the valid names, see the API docs of `Settings`",
             Self::CheckAdminLogin => "check the management API credentials in `Admin::new`",

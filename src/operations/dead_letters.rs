@@ -31,6 +31,8 @@
 //! All commands use the same filter, and search the whole queue. A dead letter must meet each type of condition, with
 //! any of its values. A redrive also keeps the messages that name another queue or none.
 //!
+//! A purge or an [edit](DeadLetters::edit) needs a filter, or a call of [`all`](DeadLetters::all).
+//!
 //! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs, but it can include those that
 //! overtake older ones by their priority. If another run holds some, it [ends early](Summary::ended_early).
 //!
@@ -99,6 +101,7 @@ pub(super) use breakdown::Tally;
 pub(super) use location::Location;
 
 use self::filter::{Filter, Selector};
+use super::scope::require_choice;
 use crate::broker::{Broker, Count};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
@@ -113,6 +116,8 @@ pub struct DeadLetters {
     queue: String,
     options: SourceOptions,
     filter: Filter,
+    /// True if a purge or an edit needs no filter.
+    takes_all: bool,
     /// The time from which ages count, if it is not the start of the command.
     now: Option<SystemTime>,
     limit: usize,
@@ -134,6 +139,7 @@ impl DeadLetters {
             queue: origin_of(queue).unwrap_or(queue).to_owned(),
             options: SourceOptions::default(),
             filter: Filter::default(),
+            takes_all: false,
             now: None,
             limit: usize::MAX,
             sample: None,
@@ -151,6 +157,14 @@ impl DeadLetters {
     pub fn options(mut self, options: SourceOptions) -> Self {
         self.options = options;
         self
+    }
+
+    /// Allows a [purge](Self::purge) or an [edit](Self::edit) without a filter, so that it takes every dead letter.
+    ///
+    /// Without this call, both refuse to, because a filter that is built from an empty list would select everything. A
+    /// [limit](Self::limit) does not count as a filter.
+    pub fn all(self) -> Self {
+        Self { takes_all: true, ..self }
     }
 
     /// Selects dead letters with this [code](crate::source::Cause::code). Call it again to add another code.
@@ -311,19 +325,35 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// The first error of the broker. `Stale` if the connection was lost. Call this again to continue. `Unroutable` if
-    /// the queue does not exist, or is a topic. The dead letters of a topic can only be listed and deleted.
+    /// The first error of the broker. Call this again to continue. After `Stale`, `Unconfirmed` or another sign of a lost
+    /// connection, some messages may be in both queues. `Unroutable` if the queue does not exist, or is a topic. The dead
+    /// letters of a topic can only be listed and deleted. `Invalid` for an [edit](Self::edit) without a filter or
+    /// [`all`](Self::all).
     pub async fn redrive(&self) -> Result<Summary> {
         self.run(Action::Redrive, 0).await
     }
 
-    /// Deletes the selected dead letters. Without a filter, this includes all messages in `<queue>.dlq`.
+    /// Deletes the selected dead letters. With [`all`](Self::all), this includes all messages in `<queue>.dlq`.
     ///
     /// # Errors
     ///
-    /// The first error of the broker. `Stale` if the connection was lost. Call this again to continue.
+    /// `Invalid` without a filter or [`all`](Self::all). Otherwise, the first error of the broker. `Stale` if the connection
+    /// was lost. Call this again to continue.
     pub async fn purge(&self) -> Result<Summary> {
         self.run(Action::Delete, 0).await
+    }
+
+    /// Refuses to delete or overwrite all dead letters, unless the program has asked for that.
+    fn check_choice(&self, action: Action) -> Result<()> {
+        let is_harmless = action == Action::Redrive && self.edit.is_none();
+        let has_chosen = is_harmless || self.takes_all || self.filter.narrows();
+        require_choice(has_chosen, action.attempt().operation, &self.queue)
+    }
+
+    /// Returns these dead letters for the search that precedes a run, whose progress must not count them as done.
+    fn for_search(&self) -> Self {
+        let report = Arc::clone(&self.on_progress);
+        self.clone().on_progress(move |summary| report(&Summary { done: 0, ..*summary }))
     }
 
     async fn caveats(&self, action: Action) -> Vec<String> {

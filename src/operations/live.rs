@@ -19,16 +19,21 @@
 //! ```
 //!
 //! Listing delivers no message, so consumers go on meanwhile. A [`Plan`] counts its messages first, and changes nothing
-//! until it runs. A broker that lacks an operation returns `Unsupported`, with the reason.
-//! [On call](crate::guide::on_call#the-live-queue) has a table.
+//! until it runs. To delete, it needs a filter or [`all`](WaitingMessages::all). A broker that lacks an operation returns
+//! `Unsupported`, with the reason. [On call](crate::guide::on_call#the-live-queue) has a table.
 
 mod content;
 mod plan;
+mod selected;
+mod whole_queue;
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::time::SystemTime;
 
+#[doc(hidden)]
+pub use super::scope::Scope;
 pub use plan::Plan;
 
 use super::conditions::Conditions;
@@ -50,6 +55,10 @@ pub struct WaitingMessages {
     options: SourceOptions,
     parts: &'static [Part],
     pub(super) conditions: Conditions,
+    /// Selects only the message with this [`WaitingMessage::place`].
+    pub(super) place: Option<u64>,
+    /// True if a deletion needs no filter.
+    takes_all: bool,
     limit: usize,
 }
 
@@ -68,6 +77,8 @@ pub struct WaitingMessage {
     /// The time at which a consumer has fetched a message [in flight](WaitingMessages::in_flight). Only BullMQ and the
     /// memory broker record it. Elsewhere, it lies after [`due_at`](Self::due_at).
     pub fetched_at: Option<SystemTime>,
+    /// Tells it from other messages with the same id, headers and body, while it stays where it is.
+    pub(super) place: u64,
 }
 
 impl WaitingMessages {
@@ -79,6 +90,8 @@ impl WaitingMessages {
             options: SourceOptions::default(),
             parts: &[Part::Ready, Part::Delayed],
             conditions: Conditions::default(),
+            place: None,
+            takes_all: false,
             limit: usize::MAX,
         }
     }
@@ -86,6 +99,14 @@ impl WaitingMessages {
     /// Sets the options with which the queue is consumed, such as its group.
     pub fn options(self, options: SourceOptions) -> Self {
         Self { options, ..self }
+    }
+
+    /// Allows [`plan_delete`](Self::plan_delete) without a filter, so that it takes every message.
+    ///
+    /// Without this call, it refuses to, because a filter that is built from an empty list would delete everything. A
+    /// [limit](Self::limit), [`ready`](Self::ready) and [`delayed`](Self::delayed) do not count as filters.
+    pub fn all(self) -> Self {
+        Self { takes_all: true, ..self }
     }
 
     /// Selects only the messages that wait for a consumer.
@@ -195,9 +216,14 @@ impl WaitingMessages {
             }
             let mut left = self.limit;
             for &part in self.parts {
-                let limit = if self.conditions == Conditions::default() { left } else { usize::MAX };
+                let selects_all = self.conditions == Conditions::default() && self.place.is_none();
+                let limit = if selects_all { left } else { usize::MAX };
                 let mut judge = |message: Message, key| {
-                    if left > 0 && self.conditions.matches(&message, None, message.last_error()) {
+                    let place = place_of(&message, &key);
+                    if left > 0
+                        && self.place.is_none_or(|wanted| wanted == place)
+                        && self.conditions.matches(&message, None, message.last_error())
+                    {
                         let (due_at, last_error) = (message.ready_at(), message.last_error().map(Into::into));
                         let message = message.without_origin_header();
                         let fetched_at = if let Key::InFlight(since) = key { since } else { None };
@@ -207,6 +233,7 @@ impl WaitingMessages {
                             due_at,
                             last_error,
                             fetched_at,
+                            place,
                         };
                         left = if visit(waiting, key).is_break() { 0 } else { left - 1 };
                     }
@@ -250,9 +277,23 @@ impl WaitingMessages {
 
     /// Returns `Unsupported` if there is a reason.
     fn refuse(&self, operation: &'static str, reason: Option<&str>) -> Result<()> {
-        let error = |reason| Error::new(ErrorKind::Unsupported, operation).with_message(reason);
-        reason.map_or(Ok(()), |reason| Err(error(reason).with_context("queue", &self.queue)))
+        reason.map_or(Ok(()), |reason| Err(self.unsupported(operation, reason)))
     }
+
+    fn unsupported(&self, operation: &'static str, reason: &str) -> Error {
+        Error::new(ErrorKind::Unsupported, operation).with_message(reason).with_context("queue", &self.queue)
+    }
+}
+
+fn place_of(message: &Message, key: &Key) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    match key {
+        Key::Number(number) => number.hash(&mut hasher),
+        Key::Text(text) => text.hash(&mut hasher),
+        Key::Fixed(_) => (message.attempt(), message.ready_at()).hash(&mut hasher),
+        Key::InFlight(_) => message.attempt().hash(&mut hasher),
+    }
+    hasher.finish()
 }
 
 impl fmt::Debug for WaitingMessages {

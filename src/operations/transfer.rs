@@ -43,6 +43,7 @@ use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::message::overtaking::Mark;
+use crate::operations::failure::Attempt;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
 use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions, key_facts};
@@ -61,6 +62,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// If the count lags, a transfer goes beyond it until this many messages in a row are newer than its start.
 const NEW_IN_A_ROW: u32 = 10;
+
+const MOVE: Attempt = Attempt { operation: "move", things: "messages", participle: "moved", copies: true };
 
 /// A move of the messages of one queue to another.
 #[derive(Clone)]
@@ -216,7 +219,8 @@ impl Transfer {
                 progress.total = progress.moved + counted;
                 progress.refused.clear();
                 (self.on_progress)(&progress);
-                let has_received_all = self.run_round(wanted, marks.as_ref(), &mut progress).await?;
+                let round = self.run_round(wanted, marks.as_ref(), &mut progress).await;
+                let has_received_all = round.map_err(|error| MOVE.explain(error, progress.moved))?;
                 let before = std::mem::replace(&mut progress.left, self.count().await?);
                 let refused = progress.refused.len() as u64;
                 let is_shrinking = refused < progress.left && progress.left < before;

@@ -173,7 +173,7 @@ async fn a_redrive_keeps_and_counts_foreign_messages_and_a_purge_deletes_them() 
     let summary = fixture.letters().redrive().await.unwrap();
     assert_eq!((summary.done, summary.foreign), (1, 2));
     assert_eq!(fixture.ids(), (vec!["a".into()], vec!["other".into(), "plain".into()]));
-    assert_eq!(fixture.letters().purge().await.unwrap().done, 2);
+    assert_eq!(fixture.letters().all().purge().await.unwrap().done, 2);
     assert_eq!(fixture.ids(), (vec!["a".into()], vec![]));
 }
 
@@ -261,7 +261,7 @@ async fn the_dead_letters_of_a_topic_stay_in_their_queue() {
     let error = letters.redrive().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unroutable);
     assert!(error.to_string().contains("cannot be redriven"), "{error}");
-    assert_eq!(letters.purge().await.unwrap().done, 1);
+    assert_eq!(letters.all().purge().await.unwrap().done, 1);
 }
 
 #[tokio::test]

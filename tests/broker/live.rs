@@ -99,11 +99,11 @@ async fn emptying_ends_at_its_count_or_at_a_stop() {
             stop.cancel();
         }
     };
-    assert_eq!(repair.on_progress(stops).run().await.unwrap(), 1_001);
+    assert_eq!(repair.on_progress(stops).run().await.unwrap(), 1_000);
 
     let repair = plan().await;
     orders.publish(Message::new("").with_id("late"));
-    assert_eq!((repair.count(), repair.run().await.unwrap()), (24_000, 24_000));
+    assert_eq!((repair.count(), repair.run().await.unwrap()), (24_001, 24_001));
     assert_eq!(ids(&orders.messages()), ["late"]);
 }
 
@@ -114,7 +114,7 @@ async fn an_imitation_refuses_the_repairs_that_its_broker_refuses() {
     {
         let broker = windlass::open(&format!("memory:?like={like}")).await.unwrap();
         broker.create_queue("orders").await.unwrap();
-        let all = WaitingMessages::new(&broker, "orders");
+        let all = WaitingMessages::new(&broker, "orders").all();
         let emptied = Plan::empty_queue(&broker, "orders", &SourceOptions::default()).await;
         let errors = [all.list().await.err(), all.plan_delete().await.err(), emptied.err()];
         assert!(errors.iter().flatten().all(|error| error.kind() == ErrorKind::Unsupported), "{errors:?}");
@@ -146,7 +146,7 @@ async fn an_edit_of_compressed_json_must_be_json_and_loses_the_label() {
         Nack::dead_letter("terminal"),
     )
     .await;
-    let with_body = |body| DeadLetters::new(&broker, "orders").edit(Edit::default().with_body(body));
+    let with_body = |body| DeadLetters::new(&broker, "orders").all().edit(Edit::default().with_body(body));
 
     assert_eq!(with_body("{,}").plan_redrive().await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(with_body("{,}").redrive().await.unwrap_err().kind(), ErrorKind::Invalid);

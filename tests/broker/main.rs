@@ -10,6 +10,7 @@ mod charsets;
 #[path = "../support/compressed.rs"]
 mod compressed;
 mod compressing;
+mod confirmations;
 mod conversions;
 mod copies;
 mod dead_letters;

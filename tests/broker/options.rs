@@ -20,7 +20,7 @@ async fn the_tools_of_one_queue_leave_the_dead_letters_of_others_in_a_shared_que
     let letters = DeadLetters::new(&broker, "orders").options(options);
     assert_eq!(letters.clone().limit(1).list().await.unwrap()[0].body(), "orders");
     assert_eq!(letters.clone().limit(1).redrive().await.unwrap().done, 1);
-    let purged = letters.purge().await.unwrap();
+    let purged = letters.clone().all().purge().await.unwrap();
     assert_eq!((purged.done, purged.foreign), (1, 1));
     assert_eq!(failed.messages()[0].body(), "mails");
     assert_eq!(memory.queue("orders").messages()[0].body(), "orders");
@@ -54,7 +54,7 @@ async fn messages_of_an_unknown_queue_keep_their_place_unless_they_are_selected_
     ids().for_each(|id| failed.publish(windlass::Message::new("").with_id(id)));
     let options = SourceOptions::default().with_dead_letter_queue("failed");
     let letters = DeadLetters::new(&memory.broker(), "orders").options(options);
-    assert_eq!(letters.purge().await.unwrap().foreign, 1_500);
+    assert_eq!(letters.clone().all().purge().await.unwrap().foreign, 1_500);
     assert_eq!(letters.id("0").purge().await.unwrap().done, 1);
     assert!(ids().skip(1).eq(failed.messages().iter().map(|message| message.id())));
 }

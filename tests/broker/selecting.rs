@@ -60,7 +60,7 @@ async fn each_filter_selects_the_same_for_a_list_a_plan_a_redrive_and_a_purge() 
     for (select, expected) in cases {
         for redrives in [false, true] {
             let (all, queue) = with(messages.clone());
-            let letters = select(all);
+            let letters = select(all.all());
             assert_eq!(ids(&letters.list().await.unwrap()), expected);
             let planned = letters.plan_redrive().await.unwrap().breakdown().summary;
             assert_eq!(
@@ -181,7 +181,7 @@ async fn a_plan_leaves_dead_letters_that_arrive_or_age_after_it() {
 #[tokio::test]
 async fn a_plan_for_all_dead_letters_does_not_take_those_that_have_replaced_them() {
     let (letters, queue) = with([letter("old", "terminal", "")]);
-    let plan = letters.plan_purge().await.unwrap();
+    let plan = letters.clone().all().plan_purge().await.unwrap();
     letters.redrive().await.unwrap();
     queue.publish(letter("new", "terminal", ""));
     assert_eq!((plan.run().await.unwrap().done, &*ids(&queue.messages())), (0, "new"));

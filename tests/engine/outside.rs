@@ -104,7 +104,7 @@ async fn an_operator_lists_ready_delayed_and_unsettled_messages() {
         let listed = messages.list().await.unwrap();
         assert_eq!(Vec::from_iter(listed.iter().map(|waiting| waiting.message.id())), expected);
     }
-    assert_eq!(all.plan_delete().await.unwrap_err().kind(), ErrorKind::Unsupported);
+    assert_eq!(all.all().plan_delete().await.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
 #[tokio::test]

@@ -304,7 +304,7 @@ pub async fn the_tools_count_list_and_delete_the_messages_that_wait_for_their_ke
     assert_eq!(status.busiest_keys, [("a".to_owned(), 4), ("b".to_owned(), 1)]);
     assert_eq!(ids(&broker.browse(&trial.queue, 10).await.unwrap()), ["a2", "a3", "a4"]);
 
-    let deletion = trial.waiting().delayed().plan_delete().await.unwrap();
+    let deletion = trial.waiting().delayed().all().plan_delete().await.unwrap();
     assert!(deletion.caveats().concat().contains("even if they depend on the deleted ones"));
     assert_eq!(deletion.run().await.unwrap(), 1);
     let [second] = trial.expect(["a2"]).await;

@@ -16,6 +16,7 @@ use super::args::letters::{Dlq, Selection};
 use super::args::live::filtered;
 use super::args::registry::Registry;
 use super::bodies::Shown;
+use super::live::show_scope;
 use super::terminal::{Exit, Output, Progress, agrees, amount, stop_signal, warn_of};
 use super::{editing, views};
 
@@ -30,6 +31,8 @@ pub(crate) async fn run(
     if matches!(command, Dlq::Redrive { include_unknown_origin: true, .. }) {
         letters = letters.include_unknown_origin();
     }
+    // The command line has demanded `--all` or a filter, which can also be a limit. An edit demands a single match.
+    letters = letters.all();
     // The bar would mix with the lines of an export.
     if !matches!(command, Dlq::Export(_)) || !io::stdout().is_terminal() {
         let progress = Arc::clone(&progress);
@@ -78,6 +81,7 @@ pub(crate) async fn run(
             let plan = letters.plan_purge().await?;
             let planned = plan.breakdown().summary;
             progress.clear();
+            show_scope(plan.scope(), planned.done);
             if stop.is_cancelled()
                 || planned.done > 0 && !agrees(question(&selection.queue, &planned), &stop).await
             {

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
-use windlass::live::{Plan, WaitingMessage, WaitingMessages};
+use windlass::live::{Plan, Scope, WaitingMessage, WaitingMessages};
 use windlass::overview::Count;
 use windlass::source::SourceOptions;
 use windlass::text::age;
@@ -71,7 +71,8 @@ pub(crate) async fn run(
                 question: |queue, messages| format!("Delete {messages} matching the filter from {queue}?"),
                 done: "deleted",
             };
-            carry_out(limited().plan_delete().await?, queue, consent, &words).await
+            // The command line has demanded a filter, which can also be a limit or a state.
+            carry_out(limited().all().plan_delete().await?, queue, consent, &words).await
         }
     }
 }
@@ -95,20 +96,35 @@ pub(crate) async fn delete(
 ) -> Result<Output> {
     let repair = Plan::delete_queue(broker, queue, options).await?;
     repair.caveats().iter().for_each(|caveat| note(caveat));
-    let total = repair.total();
-    let messages = terminal::messages(total);
-    let json = json!({ "deleted": repair.count(), "dry_run": consent.dry_run });
+    let (mut count, mut total) = (repair.count(), repair.total());
     if !consent.dry_run {
-        if !consent.yes && !agrees(format!("Delete the queue {queue} with {messages}?"), &stop_signal()).await
-        {
+        let question = format!("Delete the queue {queue} with {}?", terminal::messages(total));
+        if !consent.yes && !agrees(question, &stop_signal()).await {
             return Ok(Output::unconfirmed("deleted"));
         }
-        repair.run().await?;
+        (count, total) = run_and_count(if consent.yes { repair.whatever_it_holds() } else { repair }).await?;
     }
     let verb = if consent.dry_run { "would be deleted" } else { "deleted" };
     let kept = if queue.ends_with(".dlq") { "" } else { "; its dead-letter queue is kept" };
-    Ok(Output::new(format!("queue {} {verb} with {messages}{kept}", printable(queue)), json)
-        .with_accuracy(total))
+    let text = format!("queue {} {verb} with {}{kept}", printable(queue), terminal::messages(total));
+    Ok(Output::new(text, json!({ "deleted": count, "dry_run": consent.dry_run })).with_accuracy(total))
+}
+
+/// Returns the number of changed messages, alone and with its accuracy.
+async fn run_and_count(repair: Plan) -> Result<(u64, Count)> {
+    let accuracy = if repair.reports_estimate() { Count::Approximate } else { Count::Exact };
+    repair.run().await.map(|changed| (changed, accuracy(changed)))
+}
+
+/// Shows the filters of a plan for `count` messages, and the first of those.
+pub(crate) fn show_scope(Scope { filters, first }: &Scope, count: u64) {
+    if !filters.is_empty() {
+        note(&format!("filter: {}", filters.join(", and ")));
+    }
+    first.iter().for_each(|message| note(&format!("selected: {message}")));
+    if !first.is_empty() && count > first.len() as u64 {
+        note(&format!("and {} more", count - first.len() as u64));
+    }
 }
 
 async fn carry_out(
@@ -120,6 +136,9 @@ async fn carry_out(
     repair.caveats().iter().for_each(|caveat| note(caveat));
     let count = repair.count();
     let total = repair.total();
+    if dry_run || !yes {
+        show_scope(repair.scope(), count);
+    }
     let stop = stop_signal();
     let json = |changed: u64| json!({ "found": count, done.replace(' ', "_"): changed, "dry_run": dry_run });
     if dry_run {
@@ -133,15 +152,16 @@ async fn carry_out(
     let bar = Progress::new();
     let repair = repair.until(stop.cancelled_owned()).on_progress(move |changed| bar.set(changed, count));
     // Without a question, nothing may change. A broker that empties a queue at once would take messages that it has not counted.
-    let changed = if is_needed { repair.run().await? } else { 0 };
-    let mut text = format!(
-        "{} {done}",
-        terminal::messages(if total.is_exact() { Count::Exact(changed) } else { total })
-    );
-    if changed < count {
+    let (changed, result) = if is_needed { run_and_count(repair).await? } else { (0, total) };
+    let mut text = format!("{} {done}", terminal::messages(result));
+    let is_incomplete = total.is_exact() && changed < count;
+    if is_incomplete {
         text += &format!("\n{} not processed; check what remains with `windlass status`", count - changed);
+    } else if total.is_exact() && changed > count {
+        text +=
+            &format!("\n{} more than counted, because this broker also deletes later ones", changed - count);
     }
-    Ok(Output::new(text, json(changed)).with_accuracy(total).exit_if(changed < count, Exit::Incomplete))
+    Ok(Output::new(text, json(changed)).with_accuracy(result).exit_if(is_incomplete, Exit::Incomplete))
 }
 
 /// Shows the first matches. Looks for one more, to know if these are all.

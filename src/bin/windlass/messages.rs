@@ -7,7 +7,6 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
-use tokio::sync::watch;
 use windlass::json_lines::{Import, Imported};
 use windlass::overview::{Count, Counts, Overview};
 use windlass::source::SourceOptions;
@@ -154,14 +153,12 @@ pub(crate) async fn transfer(
         let (counts, ()) = tokio::try_join!(count(from, queue, options), check_destination(to, destination))?;
         return Ok(preview_move(&counts, *limit, &way));
     }
-    let (bar, (moved, last)) = (Progress::new(), watch::channel(0));
+    let bar = Progress::new();
     transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
-        moved.send_replace(progress.moved);
         bar.set(progress.moved, progress.total);
     });
     transfer = limit.iter().copied().fold(transfer, Transfer::limit);
-    let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await;
-    let progress = progress.map_err(|error| error.with_context("moved", last.borrow().to_string()))?;
+    let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await?;
 
     let (moved, refused, left) = (progress.moved, progress.refused.len(), progress.left);
     let mut text = format!("{} moved {way}", several(moved, "message"));

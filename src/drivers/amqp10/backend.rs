@@ -220,7 +220,7 @@ impl Backend for Amqp10Backend {
         Box::pin(async move { wait_queues::find(&mut self.manage("find queue"), queue).await })
     }
 
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move { self.manage("empty queue").empty(queue).await })
     }
 

@@ -163,8 +163,16 @@ impl<'a> Management<'a> {
         self.change("DELETE", names::queue(queue), Value::Null).await
     }
 
-    pub(super) async fn empty(&mut self, queue: &str) -> Result<()> {
-        self.change("DELETE", names::queue(queue) + "/messages", Value::Null).await
+    /// Returns the number of deleted messages.
+    pub(super) async fn empty(&mut self, queue: &str) -> Result<u64> {
+        let response = self.request("DELETE", names::queue(queue) + "/messages", Value::Null).await?;
+        if let Value::Map(reply) = response.body(self.operation)?
+            && let Some(Value::Ulong(count)) = reply.get(&Value::from("message_count"))
+        {
+            return Ok(*count);
+        }
+        Err(Error::new(ErrorKind::Other, self.operation)
+            .with_message("unexpected response from the broker: the reply to a purge has no message count"))
     }
 
     /// Opens a session, whose window shows an alarm.

@@ -100,7 +100,8 @@ fn key(job: &Stored, due: Option<u64>) -> Key {
         (Some(_), _) if job.is_first_attempt() => Key::Fixed(
             "windlass does not change the next job of a job scheduler; edit or remove the scheduler in BullMQ",
         ),
-        _ => Key::Text(job.id[..].into()),
+        // A later job can have the same custom id.
+        _ => Key::Text([format!("{} ", job.added_at.unwrap_or(0)).as_bytes(), &job.id].concat().into()),
     }
 }
 
@@ -109,7 +110,7 @@ pub(super) async fn change(queue: &Queue, change: Change, keys: &[Key]) -> Resul
     for page in keys.chunks(PAGE) {
         let mut script = queue.script(&scripts::CHANGE);
         script.arg(change == Change::RunNow);
-        page.iter().filter_map(Key::text).for_each(|id| _ = script.arg(id));
+        page.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
         changed += queue.ask::<u64>("change messages", &script).await?;
     }
     Ok(changed)

@@ -41,7 +41,7 @@ pub(super) struct Stored {
     properties: Field,
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
-    added_at: Option<u64>,
+    pub(super) added_at: Option<u64>,
 }
 
 /// The further fields of a failed job.

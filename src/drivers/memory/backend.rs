@@ -325,7 +325,7 @@ impl Backend for Connection {
         })
     }
 
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let now = self.clock().now();
             self.with(move |store| {

@@ -255,14 +255,14 @@ impl Backend for RabbitBackend {
         })
     }
 
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             check("empty queue", queue)?;
             let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
             self.client
                 .on_channel("empty queue", purge)
                 .await
-                .map(drop)
+                .map(u64::from)
                 .map_err(|error| error.with_context("queue", queue))
         })
     }

@@ -187,8 +187,13 @@ impl Backend for SqsBackend {
         })
     }
 
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { purge(&Queue::find(&self.connection, "empty queue", queue).await?).await })
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let queue = Queue::find(&self.connection, "empty queue", queue).await?;
+            // The reply to a purge has no number.
+            let stats = queue.stats().await?;
+            purge(&queue).await.map(|()| Survey::from(stats).known())
+        })
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {

@@ -1,5 +1,6 @@
 //! The pages of a job: its question, its progress and its result.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use askama::Template;
@@ -18,6 +19,7 @@ use super::text;
 use crate::dead_letters::Summary;
 use crate::error::{Chain, Error};
 use crate::live;
+use crate::operations::failure::is_refusal;
 use crate::overview::{Count, QueueStatus};
 
 #[derive(Deserialize)]
@@ -49,6 +51,11 @@ struct JobState {
     planned: Summary,
     step: Step,
 }
+
+/// Takes the place of the state of a job that the dashboard does not know.
+#[derive(Template)]
+#[template(path = "job_lost.html")]
+struct LostJob;
 
 /// The texts of a task.
 struct Words {
@@ -102,8 +109,10 @@ enum Step {
     Question,
     Running(Summary),
     Done(Summary),
-    /// Has the last progress.
-    Failed(Summary, String),
+    /// The broker has turned a request down. Has the last progress.
+    Refused(Summary, String),
+    /// The broker may have done more than it has confirmed.
+    Interrupted(String),
 }
 
 impl JobState {
@@ -113,7 +122,10 @@ impl JobState {
             Stage::Planned(_) => Step::Question,
             Stage::Running => Step::Running(progress),
             Stage::Ended(Ok(summary)) => Step::Done(*summary),
-            Stage::Ended(Err(error)) => Step::Failed(progress, Chain(error).to_string()),
+            Stage::Ended(Err(error)) if is_refusal(error) => {
+                Step::Refused(progress, Chain(error).to_string())
+            }
+            Stage::Ended(Err(error)) => Step::Interrupted(Chain(error).to_string()),
         };
         Self { job: Arc::clone(job), words: Words::of(job.task), planned: job.planned, step }
     }
@@ -122,25 +134,51 @@ impl JobState {
         text::several(count, self.words.thing)
     }
 
-    /// A plan has seen each of its dead letters, and can only have counted the messages of a whole queue.
-    fn count(&self, count: u64) -> Count {
+    /// Returns the `done` of a plan or a run. Each dead letter was seen, but a whole queue may only have been counted.
+    fn count(&self, summary: &Summary) -> Count {
         if self.job.breakdown.is_some() {
-            Count::Exact(count)
+            Count::Exact(summary.done)
         } else {
-            self.planned.counted.with_value(count)
+            summary.counted.with_value(summary.done)
         }
     }
 
-    fn affected(&self, count: u64) -> String {
-        text::counted(self.count(count), self.words.thing)
+    fn affected(&self, summary: &Summary) -> String {
+        text::counted(self.count(summary), self.words.thing)
     }
 
     fn is_useless(&self) -> bool {
-        self.count(self.planned.done) == Count::Exact(0) && self.job.task != Task::DeleteQueue
+        self.count(&self.planned) == Count::Exact(0) && self.job.task != Task::DeleteQueue
+    }
+
+    /// Explains a result that differs from the confirmed number.
+    fn difference(&self, result: &Summary) -> Option<String> {
+        let Count::Exact(planned) = self.count(&self.planned) else { return None };
+        let things = self.things(planned.abs_diff(result.done));
+        match result.done.cmp(&planned) {
+            Ordering::Less => Some(format!(
+                "Not processed: {things}. The action was stopped, or another consumer took them first."
+            )),
+            Ordering::Equal => None,
+            Ordering::Greater => Some(format!(
+                "That is {things} more than you confirmed, because this broker also deletes those that arrive \
+                 after the count."
+            )),
+        }
+    }
+
+    /// Returns the page on which the task was chosen, with its filters.
+    fn origin(&self) -> String {
+        let selection = &self.job.selection;
+        match (selection.letter, selection.list) {
+            (Some(_), None) => selection.url("letter"),
+            (Some(_), Some(_)) => selection.url("message"),
+            (None, _) => selection.list_url(),
+        }
     }
 
     fn order(&self) -> String {
-        let things = self.affected(self.planned.done);
+        let things = self.affected(&self.planned);
         match self.job.task {
             Task::RunNow => format!("Run {things} now"),
             Task::DeleteQueue => format!("Delete the queue with {things}"),
@@ -156,7 +194,7 @@ pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
         // A condition that a task would ignore must not select all.
         let is_foreign = match task {
             Task::Empty | Task::DeleteQueue => selection.has_filter(),
-            _ if is_for_letters => selection.list.is_some(),
+            _ if is_for_letters => selection.list.is_some() || selection.place.is_some(),
             _ => selection.has_filter_for_letters(),
         };
         if is_foreign {
@@ -181,13 +219,14 @@ async fn add_job(
     selection: Selection,
 ) -> Result<Arc<Job>, Error> {
     let (overview, options) = (&app.overview, &app.overview.options_for(selection.group()));
+    // The question shows the filters and the count, so a selection without a filter is no accident.
     let repair = match task {
         Task::Redrive | Task::Edit | Task::Purge => {
-            let letters = selection.letters(overview);
+            let letters = selection.letters(overview).all();
             return app.jobs.plan_letters(task, status, selection, letters, None).await;
         }
         Task::RunNow => selection.waiting(overview).plan_run_now().await,
-        Task::Delete => selection.waiting(overview).plan_delete().await,
+        Task::Delete => selection.waiting(overview).all().plan_delete().await,
         Task::Empty => live::Plan::empty_queue(&overview.broker, &selection.name, options).await,
         Task::DeleteQueue => live::Plan::delete_queue(&overview.broker, &selection.name, options).await,
     };
@@ -199,7 +238,8 @@ pub(super) fn show(job: &Job) -> Response {
 }
 
 fn find(app: &App, JobId { id }: &JobId) -> Result<Arc<Job>, Failure> {
-    let text = "This action has expired, or the dashboard was restarted. Select the messages again.";
+    let text = "This action has expired, or the dashboard was restarted. If the action was running, it may be only \
+                partly done. Check the queue, and select the messages again.";
     app.jobs.find(id).ok_or_else(|| app.problem(StatusCode::NOT_FOUND, "Action not found", text))
 }
 
@@ -210,8 +250,9 @@ pub(super) async fn job(State(app): State<Arc<App>>, Query(id): Query<JobId>) ->
     Ok(render(&JobPage { frame: app.frame(), state: JobState::new(&job), groups, job }))
 }
 
-pub(super) async fn job_live(State(app): State<Arc<App>>, Query(id): Query<JobId>) -> Page {
-    Ok(render(&JobState::new(&find(&app, &id)?)))
+/// Also answers for an unknown job, because after an error the page would go on showing its progress.
+pub(super) async fn job_live(State(app): State<Arc<App>>, Query(JobId { id }): Query<JobId>) -> Response {
+    app.jobs.find(&id).map_or_else(|| render(&LostJob), |job| render(&JobState::new(&job)))
 }
 
 pub(super) async fn run(

@@ -16,8 +16,8 @@ use super::selection::Selection;
 use crate::clock::{Clock, after};
 use crate::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::live;
-use crate::overview::QueueStatus;
+use crate::live::{self, Scope};
+use crate::overview::{Count, QueueStatus};
 
 /// The number of jobs that are remembered, besides those that run.
 const MAX_JOBS: usize = 16;
@@ -57,6 +57,7 @@ pub(super) struct Job {
     /// Only for dead letters.
     pub(super) breakdown: Option<Breakdown>,
     pub(super) caveats: Vec<String>,
+    pub(super) scope: Scope,
     /// The changes of an edit.
     pub(super) preview: Option<Preview>,
     pub(super) progress: watch::Receiver<Summary>,
@@ -135,7 +136,7 @@ impl Jobs {
         self.tasks.spawn(async move {
             match stop.run_until_cancelled(turn.lock()).await {
                 Some(_turn) => finish(work.await),
-                None => finish(Err(Error::new(ErrorKind::Closed, "wait for dead letters").with_message(
+                None => finish(Err(Error::new(ErrorKind::Refused, "wait for dead letters").with_message(
                     "the dashboard action was stopped before it started, so nothing was changed",
                 ))),
             }
@@ -161,6 +162,7 @@ impl Jobs {
             self.in_turn(&job.status, job.stop.clone(), async move { letters.plan(action).await }).await?;
         progress.send_replace(Summary::default());
         let (breakdown, caveats) = (plan.breakdown().clone(), plan.caveats());
+        let job = Job { scope: plan.scope().clone(), ..job };
         let job = Job { planned: breakdown.summary, breakdown: Some(breakdown), caveats, preview, ..job };
         Ok(self.add(job, Work::Letters(Box::new(plan))))
     }
@@ -179,7 +181,7 @@ impl Jobs {
             counted: repair.total(),
             ..Summary::default()
         };
-        let job = Job { planned, caveats: repair.caveats(), ..job };
+        let job = Job { planned, caveats: repair.caveats(), scope: repair.scope().clone(), ..job };
         let repair = repair
             .until(job.stop.clone().cancelled_owned())
             .on_progress(move |done| _ = progress.send_replace(Summary { done, ..planned }));
@@ -201,6 +203,7 @@ impl Jobs {
             planned: Summary::default(),
             breakdown: None,
             caveats: Vec::new(),
+            scope: Scope::default(),
             preview: None,
             progress,
             stop: self.stop_signal(),
@@ -247,7 +250,11 @@ impl Jobs {
         let run = async move {
             match work {
                 Work::Letters(plan) => rate.into_iter().fold(*plan, Plan::rate).run().await,
-                Work::Live(repair) => repair.run().await.map(|done| Summary { done, ..planned }),
+                Work::Live(repair) => {
+                    let is_estimate = repair.reports_estimate();
+                    let done = repair.run().await?;
+                    Ok(Summary { done, counted: Count::new(done, is_estimate), ..planned })
+                }
             }
         };
         let shared = Arc::clone(job);

@@ -75,6 +75,8 @@ pub(super) struct Selection {
     pub(super) label: String,
     /// The fingerprint of one message.
     pub(super) letter: Option<u64>,
+    /// The place of one waiting message, because others can have its fingerprint.
+    pub(super) place: Option<u64>,
     /// The [place](super::paging) of the first shown dead letter.
     pub(super) from: String,
     /// The number of matches between that place, or the start, and the shown ones.
@@ -263,6 +265,7 @@ impl Selection {
         let mut messages =
             WaitingMessages::new(&overview.broker, &self.name).options(overview.options_for(self.group()));
         messages.conditions = self.conditions();
+        messages.place = self.place;
         match self.list {
             Some(List::Ready) => messages.ready(),
             Some(List::Delayed) => messages.delayed(),
@@ -290,11 +293,13 @@ impl Selection {
         let (filters, skip) = (self.filter_fields(), self.skip.to_string());
         let flag = |is_set| if is_set { "true" } else { "" };
         let has_group = self.kind.is_some() && parameter != "kind";
-        let place: [(&str, &str); 4] = [
+        let twin = self.place.filter(|_| parameter != "letter").map(|place| place.to_string());
+        let place: [(&str, &str); 5] = [
             ("name", &self.name),
             ("group", &self.group),
             ("list", self.list_name()),
             ("label", if has_group { &self.label } else { "" }),
+            ("place", twin.as_deref().unwrap_or_default()),
         ];
         let view: [(&str, &str); 5] = [
             ("from", &self.from),

@@ -119,12 +119,12 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
     selection.list.take_if(|list| *list != List::InFlight);
     let found =
         selection.waiting(&app.overview).limit(1).list().await.map_err(|error| app.failure(&error))?;
-    let waiting @ WaitingMessage { message, is_delayed, last_error, .. } =
+    let waiting @ WaitingMessage { message, is_delayed, last_error, place, .. } =
         found.first().ok_or_else(|| {
             app.problem(
                 StatusCode::NOT_FOUND,
                 "No such message",
-                "A consumer has received or settled it, or it was deleted.",
+                "A consumer has received or settled it, its delay has ended, or it was deleted.",
             )
         })?;
     let facts = [
@@ -139,7 +139,8 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
     ];
     let all =
         selection.of_list(selection.list.or(Some(if *is_delayed { List::Delayed } else { List::Ready })));
-    Ok(render(&MessagePage::new(&app, &all, selection.whole, message, facts).await))
+    let twin = Selection { place: Some(*place), ..all };
+    Ok(render(&MessagePage::new(&app, &twin, selection.whole, message, facts).await))
 }
 
 fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTime) -> String {
@@ -173,12 +174,12 @@ fn preview(message: &Message) -> String {
 
 impl Row {
     fn new(
-        waiting @ WaitingMessage { message, last_error, .. }: &WaitingMessage,
+        waiting @ WaitingMessage { message, last_error, place, .. }: &WaitingMessage,
         all: &Selection,
         now: SystemTime,
     ) -> Self {
         Self {
-            url: all.only(message).url("message"),
+            url: Selection { place: Some(*place), ..all.only(message) }.url("message"),
             id: text::id(message, 60),
             key: start(&message.key().unwrap_or_default(), 60),
             kind: start(message.kind().unwrap_or_default(), 60),

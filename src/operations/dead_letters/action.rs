@@ -3,6 +3,7 @@
 use super::{DeadLetters, Location};
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
+use crate::operations::failure::{Attempt, is_refusal};
 use crate::source::{DeadLetter, Delivery, MessageSource};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +12,27 @@ pub(crate) enum Action {
     Delete,
     /// Makes room for dead letters that are still to be seen.
     MoveToEnd,
+}
+
+impl Action {
+    pub(super) fn attempt(self) -> Attempt {
+        let (operation, participle, copies) = match self {
+            Self::Redrive => ("redrive", "redriven", true),
+            Self::Delete => ("purge", "deleted", false),
+            Self::MoveToEnd => ("move", "moved", true),
+        };
+        Attempt { operation, things: "dead letters", participle, copies }
+    }
+
+    /// Completes the error of deleting a dead letter. After a copy, even a refusal does not mean that nothing has changed.
+    pub(super) fn not_deleted(self, error: Error) -> Error {
+        if self != Self::Redrive || !is_refusal(&error) {
+            return error;
+        }
+        Error::new(ErrorKind::Unconfirmed, "redrive")
+            .with_message("a dead letter was copied to its queue, but could not be deleted")
+            .with_source(error)
+    }
 }
 
 /// The places between which actions move dead letters.
@@ -31,7 +53,7 @@ impl Actor<'_> {
             }
             Action::Delete => {}
         }
-        source.ack(receipt).await
+        source.ack(receipt).await.map_err(|error| action.not_deleted(error))
     }
 }
 

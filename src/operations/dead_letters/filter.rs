@@ -6,8 +6,10 @@ use super::action::Action;
 use super::breakdown::is_in_group;
 use crate::message::Message;
 use crate::operations::conditions::{Conditions, any_or_none};
+use crate::operations::scope::any_of;
 use crate::queue::origin_of;
 use crate::source::{Cause, DeadLetter};
+use crate::text::duration;
 
 /// A dead letter must meet each condition that is set, with any of its values.
 #[derive(Clone, Default, PartialEq)]
@@ -23,6 +25,27 @@ pub(super) struct Filter {
 impl Filter {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns true if the filter names some dead letters, and not simply all.
+    pub(super) fn narrows(&self) -> bool {
+        let Self { conditions, causes, older_than, newer_than, group } = self;
+        conditions.narrows()
+            || !causes.is_empty()
+            || !older_than.is_zero()
+            || newer_than.is_some()
+            || group.is_some()
+    }
+
+    pub(super) fn describe(&self) -> Vec<String> {
+        let Self { conditions, causes, older_than, newer_than, group } = self;
+        let own = [
+            any_of("cause", causes),
+            group.map(|_| "the chosen cause and error".to_owned()),
+            (!older_than.is_zero()).then(|| format!("older than {}", duration(*older_than))),
+            newer_than.map(|age| format!("newer than {}", duration(age))),
+        ];
+        own.into_iter().flatten().chain(conditions.describe()).collect()
     }
 
     fn matches(&self, message: &Message, letter: Option<&DeadLetter>, now: SystemTime) -> bool {

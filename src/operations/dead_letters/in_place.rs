@@ -1,7 +1,6 @@
 //! Purges or redrives some dead letters by their keys, so that the others are not touched.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use futures::FutureExt;
 
@@ -43,14 +42,15 @@ impl DeadLetters {
                 () = self.stop.clone() => break,
                 () = pacer.ready(clock) => pacer.count(clock.now()),
             }
-            summary.done += match copies.next() {
-                Some(message) => self.redrive_held(message, &batch[0], location).await?.into(),
+            let changed = match copies.next() {
+                Some(message) => self.redrive_held(message, &batch[0], location).await.map(u64::from),
                 None => {
                     self.broker
                         .call("delete messages", |backend| backend.change(view, Change::Delete, batch))
-                        .await?
+                        .await
                 }
             };
+            summary.done += changed.map_err(|error| action.attempt().explain(error, summary.done))?;
             (self.on_progress)(&summary);
         }
         Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
@@ -64,7 +64,10 @@ impl DeadLetters {
             return Ok(false);
         }
         let Err(error) = self.send_again(message).await else {
-            return hold(Hold::Delete).await.map(|_| true);
+            return hold(Hold::Delete)
+                .await
+                .map(|_| true)
+                .map_err(|error| Action::Redrive.not_deleted(error));
         };
         if let Err(error) = hold(Hold::Release).await {
             tracing::warn!(
@@ -88,9 +91,7 @@ impl DeadLetters {
             keys.push(key);
             if is_possible { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        let report = Arc::clone(&self.on_progress);
-        let search = self.clone().on_progress(move |summary| report(&Summary { done: 0, ..*summary }));
-        let found = search.scan_for(Some(action), keep).boxed().await?;
+        let found = self.for_search().scan_for(Some(action), keep).boxed().await?;
         Ok(is_possible.then_some((found, keys, copies)))
     }
 }

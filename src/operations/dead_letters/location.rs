@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use super::DeadLetters;
 use crate::broker::ListedQueue;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::SourceOptions;
 
@@ -71,11 +71,8 @@ impl DeadLetters {
     }
 
     fn not_found(&self, Location { queue, .. }: &Location) -> Error {
-        let or_look_up =
-            if self.broker.has_catalog() { "" } else { ", or let `Connector::management_api` find it" };
-        Error::new(ErrorKind::NotFound, "find queue").with_message(format!(
-            "queue \"{queue}\" does not exist; if a dead-letter exchange sends the dead letters to another queue, name \
-             that with `dead_letter_queue`{or_look_up}"
-        ))
+        let fix = if self.broker.has_catalog() { Fix::NameDeadLetterQueue } else { Fix::FindDeadLetterQueue };
+        let cause = format!("queue \"{queue}\" does not exist, but a dead-letter exchange may lead to another queue");
+        Error::new(ErrorKind::NotFound, "find queue").with_fix(cause, fix)
     }
 }

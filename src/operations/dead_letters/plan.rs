@@ -9,8 +9,10 @@ use super::breakdown::{Breakdown, Tally};
 use super::{DeadLetters, Summary};
 use crate::error::Result;
 use crate::message::Message;
-use crate::operations::conditions::fingerprint;
+use crate::operations::conditions::{fingerprint, time_of_death};
+use crate::operations::scope::Scope;
 use crate::precompiled::Precompiled;
+use crate::text::age;
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
 ///
@@ -29,10 +31,11 @@ use crate::precompiled::Precompiled;
 #[must_use = "a plan changes nothing until it runs"]
 pub struct Plan {
     /// Selects only the dead letters that were found.
-    letters: DeadLetters,
+    pub(super) letters: DeadLetters,
     action: Action,
     breakdown: Breakdown,
     caveats: Vec<String>,
+    scope: Scope,
 }
 
 impl DeadLetters {
@@ -40,7 +43,8 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// The errors of [`scan`](Self::scan). `Invalid` if the [edit](Self::edit) would replace JSON with something else.
+    /// The errors of [`scan`](Self::scan). `Invalid` if the [edit](Self::edit) would replace JSON with something else,
+    /// or has neither a filter nor [`all`](Self::all).
     pub async fn plan_redrive(&self) -> Result<Plan> {
         self.plan(Action::Redrive).await
     }
@@ -49,7 +53,7 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// The errors of [`scan`](Self::scan).
+    /// The errors of [`scan`](Self::scan). `Invalid` without a filter or [`all`](Self::all).
     pub async fn plan_purge(&self) -> Result<Plan> {
         self.plan(Action::Delete).await
     }
@@ -57,12 +61,19 @@ impl DeadLetters {
     #[inline(never)]
     pub(crate) fn plan(&self, action: Action) -> Precompiled<'_, Result<Plan>> {
         Box::pin(async move {
-            let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
+            self.check_choice(action)?;
+            let now = self.broker.clock().wall();
+            let mut letters = Self { now: Some(now), ..self.clone() };
+            let mut scope = Scope { filters: self.filter.describe(), ..Scope::default() };
             let (mut tally, mut found) = (Tally::default(), HashSet::new());
             let (edit, mut decompresses, mut edited) =
                 (self.edit.as_ref().filter(|_| action == Action::Redrive), false, Ok(()));
             let note = |message: Message, _| {
                 tally.add(&message);
+                scope.note(&message, || {
+                    let time = now.duration_since(time_of_death(&message)?).unwrap_or_default();
+                    Some(format!("dead-lettered {} ago", age(time)))
+                });
                 found.insert(fingerprint(&message));
                 if let Some(edit) = edit {
                     decompresses |= edit.decompresses(&message);
@@ -81,7 +92,7 @@ impl DeadLetters {
                 the original was compressed"
                     .into()
             }));
-            Ok(Plan { letters, action, breakdown: tally.finish(summary), caveats })
+            Ok(Plan { letters, action, breakdown: tally.finish(summary), caveats, scope })
         })
     }
 }
@@ -96,6 +107,12 @@ impl Plan {
     /// copies, such as a TTL.
     pub fn caveats(&self) -> Vec<String> {
         self.caveats.clone()
+    }
+
+    /// Returns the filters and the first dead letters, for a confirmation.
+    #[doc(hidden)]
+    pub fn scope(&self) -> &Scope {
+        &self.scope
     }
 
     /// Changes the [rate](DeadLetters::rate) of the run.

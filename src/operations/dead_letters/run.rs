@@ -1,5 +1,7 @@
 //! Runs a redrive or a purge: a pass receives each dead letter, the filter judges it, and the action settles it.
 
+use std::sync::Arc;
+
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::task::unconstrained;
@@ -11,6 +13,7 @@ use super::stock::Stock;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
 use crate::message::Message;
+use crate::operations::failure::worse;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
 use crate::source::{Delivery, Prefetch};
@@ -24,8 +27,11 @@ impl DeadLetters {
     #[inline(never)]
     pub(super) fn run(&self, action: Action, known: u64) -> Precompiled<'_, Result<Summary>> {
         Box::pin(async move {
+            self.check_choice(action)?;
             if self.is_newest_first && self.limit < usize::MAX {
-                return self.plan(action).await?.run().await;
+                let mut plan = self.for_search().plan(action).await?;
+                plan.letters.on_progress = Arc::clone(&self.on_progress);
+                return plan.run().await;
             }
             let location = &self.find().await?;
             if let Some(summary) = Box::pin(self.run_in_place(action, location)).await? {
@@ -39,15 +45,17 @@ impl DeadLetters {
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
             let actor = Actor { letters: self, location, source };
-            let result = self.act_on_each(&actor, action, stock).await;
+            let (summary, result) = self.act_on_each(&actor, action, stock).await;
             // Closing has less time for the letters that a copy must replace.
             let released = source.release().await;
             let closed = released.and(source.close().await);
-            let summary = result.and_then(|summary| closed.map(|()| summary))?;
+            worse(result, closed).map_err(|error| action.attempt().explain(error, summary.done))?;
             if summary.ended_early || summary.done == self.limit as u64 {
                 return Ok(summary);
             }
-            self.conclude(location, stock, summary, summary.kept + summary.foreign).await
+            let concluded = self.conclude(location, stock, summary, summary.kept + summary.foreign).await;
+            concluded
+                .map_err(|error| error.with_context(action.attempt().participle, summary.done.to_string()))
         })
     }
 
@@ -60,7 +68,7 @@ impl DeadLetters {
     }
 
     /// After an error, completes the actions that have started.
-    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, stock: Stock) -> Result<Summary> {
+    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, stock: Stock) -> (Summary, Result<()>) {
         let (clock, selector) = (&*self.broker.clock(), self.selector(actor.location, Some(action)));
         let planned = self.filter.conditions.fingerprints.clone();
         let mut pass = Pass::new(actor.source, clock, stock, self.broker.live_facts(), planned);
@@ -84,7 +92,7 @@ impl DeadLetters {
         // So does one that takes another way than the last. It waits here until the earlier ones are done.
         let (mut turning, mut had_own_key) = (None, false);
         loop {
-            result = result.and(pass.renew().await);
+            result = worse(result, pass.renew().await);
             if let Some(delivery) = turning.take_if(|_| acting.is_empty()) {
                 allowed = 1;
                 acting.push(start(action, delivery, &mut bytes));
@@ -105,7 +113,7 @@ impl DeadLetters {
                     if done.as_ref().is_ok_and(|done| *done == action) {
                         (summary.done, allowed) = (summary.done + 1, self.max_concurrent(action));
                     }
-                    result = result.and(done.map(drop));
+                    result = worse(result, done.map(drop));
                 }
                 () = self.stop.clone(), if goes_on => summary.ended_early = true,
                 next = pacer.ready(clock).then(|()| pass.receive()), if goes_on && has_room => match next {
@@ -138,6 +146,6 @@ impl DeadLetters {
         }
         // A dead letter that has moved to the end can be judged twice.
         summary.left_behind = summary.left_behind.min(summary.foreign);
-        result.and(pass.finish().await).map(|()| summary)
+        (summary, worse(result, pass.finish().await))
     }
 }

@@ -52,6 +52,16 @@ impl Content {
         self.survey.known() + if self.survey.stats.delayed.is_none() { self.in_wait_queues() } else { 0 }
     }
 
+    /// Returns the number of settlements so far, unless it is unknown or lags.
+    pub(super) fn settled(&self) -> Option<u64> {
+        self.survey.totals.filter(|_| !self.has_partial_stats).map(|totals| totals.settled)
+    }
+
+    /// Returns the wait queues that the management API has listed.
+    pub(super) fn reported_wait_queues(&self) -> &[WaitQueue] {
+        if self.has_report { &self.wait_queues } else { &[] }
+    }
+
     pub(super) fn all(&self) -> Count {
         let survey = &self.survey;
         match self.has_partial_stats {

@@ -39,7 +39,7 @@ async fn a_job_that_failed_in_node_is_listed_redriven_and_purged(mut shop: Shop)
     );
 
     assert_eq!(letters.clone().id("a").redrive().await.unwrap().done, 1);
-    assert_eq!(letters.purge().await.unwrap().done, 1);
+    assert_eq!(letters.clone().all().purge().await.unwrap().done, 1);
     let check = "const job = await kept.queue.getJob('a');
         return [await job.getState(), job.attemptsMade, job.failedReason, job.opts.attempts, await redis.keys('bull:orders:[ab]*')];";
     assert_eq!(shop.node.run(check).await, json!(["waiting", 0, null, 2, ["bull:orders:a"]]));
@@ -120,7 +120,7 @@ async fn a_filter_finds_each_of_thousands_and_moves_no_other() {
     let redriven: Vec<String> = run(&redis, "LRANGE bull:orders:wait 0 -1").await;
     before.retain(|(id, _)| !redriven.contains(id));
     assert_eq!((failed().await, redriven.len()), (before, 1_000));
-    assert_eq!(DeadLetters::new(&broker, "orders").purge().await.unwrap().done, 2_000);
+    assert_eq!(DeadLetters::new(&broker, "orders").all().purge().await.unwrap().done, 2_000);
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn a_queue_with_the_name_of_the_dead_letters_is_not_mistaken_for_them() {
     let letters = DeadLetters::new(&shop.broker, "orders");
     assert_eq!(job_name(&letters.list().await.unwrap()[0]), "failed");
     shop.broker.delete_queue("orders.dlq").await.unwrap();
-    assert_eq!(letters.purge().await.unwrap().done, 1);
+    assert_eq!(letters.all().purge().await.unwrap().done, 1);
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ async fn damaged_jobs_hold_up_no_other() {
         letters.list().await.unwrap().iter().map(cause).collect::<Vec<_>>(),
         ["failed", "invalid_properties"]
     );
-    assert_eq!((letters.purge().await.unwrap().done, letters.count().await.unwrap()), (2, 0));
+    assert_eq!((letters.clone().all().purge().await.unwrap().done, letters.count().await.unwrap()), (2, 0));
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn a_full_server_refuses_new_jobs_and_is_drained() {
     let source = broker.source("orders").await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!(ack_next(&source).await.body(), "2");
-    assert_eq!(DeadLetters::new(&broker, "orders").purge().await.unwrap().done, 1);
+    assert_eq!(DeadLetters::new(&broker, "orders").all().purge().await.unwrap().done, 1);
     assert_eq!(counts(&broker).await, (0, 0, 0));
 }
 

@@ -11,6 +11,7 @@ use crate::support::until;
 with_both_versions!(
     emptying_keeps_schedulers_and_promoting_wakes_node,
     skipped_jobs_are_counted_for_each_reason,
+    a_deletion_spares_a_later_job_with_the_same_id,
     an_edited_job_keeps_its_id_and_its_options,
     a_paused_queue_has_a_remark_and_a_promoted_job_no_due_time
 );
@@ -54,7 +55,7 @@ async fn skipped_jobs_are_counted_for_each_reason(Shop { mut node, broker, serve
         await kept.queue.add('plain', {});",
     )
     .await;
-    let deletion = WaitingMessages::new(&broker, "orders").plan_delete().await.unwrap();
+    let deletion = WaitingMessages::new(&broker, "orders").all().plan_delete().await.unwrap();
     let caveats = deletion.caveats();
     assert!(caveats[0].starts_with("2 of") && caveats[0].contains("flow parent"), "{caveats:?}");
     assert!(caveats[1].starts_with("1 of") && caveats[1].contains("job scheduler"), "{caveats:?}");
@@ -64,8 +65,18 @@ async fn skipped_jobs_are_counted_for_each_reason(Shop { mut node, broker, serve
     assert!(caveats[0].contains("flow parent") && caveats[1].contains("job scheduler"), "{caveats:?}");
     assert_eq!(emptying.run().await.unwrap(), 1);
 
-    let error = WaitingMessages::new(&broker, "orders").plan_delete().await.unwrap_err().to_string();
+    let error = WaitingMessages::new(&broker, "orders").all().plan_delete().await.unwrap_err().to_string();
     assert!(error.contains("flow parent") && error.contains("job scheduler"), "{error}");
+}
+
+async fn a_deletion_spares_a_later_job_with_the_same_id(Shop { mut node, broker, server: _server }: Shop) {
+    node.run("await kept.queue.add('old', {}, { jobId: 'user 7', timestamp: Date.now() - 1000 });").await;
+    let plan = async || Plan::empty_queue(&broker, "orders", &Default::default()).await.unwrap();
+    let outdated = plan().await;
+    node.run("await kept.queue.remove('user 7'); await kept.queue.add('new', {}, { jobId: 'user 7' });")
+        .await;
+    assert_eq!((outdated.count(), outdated.run().await.unwrap()), (1, 0));
+    assert_eq!(plan().await.run().await.unwrap(), 1);
 }
 
 async fn an_edited_job_keeps_its_id_and_its_options(Shop { mut node, broker, server: _server }: Shop) {

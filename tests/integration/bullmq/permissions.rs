@@ -56,7 +56,7 @@ async fn the_documented_rules_are_enough() {
     }
     assert_eq!(DeadLetters::new(&viewer, "orders").list().await.unwrap().len(), 3);
     assert_eq!(DeadLetters::new(&consumer, "orders").limit(1).redrive().await.unwrap().done, 1);
-    assert_eq!(DeadLetters::new(&consumer, "orders").purge().await.unwrap().done, 2);
+    assert_eq!(DeadLetters::new(&consumer, "orders").all().purge().await.unwrap().done, 2);
     ack_next(&source).await;
 
     let add = "await kept.queue.setGlobalRateLimit(1000, 10);

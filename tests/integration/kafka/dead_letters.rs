@@ -44,7 +44,7 @@ async fn filters_redrive_and_purge_exactly_the_selected_dead_letters() {
     assert_eq!(counts(letters.clone().id("sieve-0-3").purge().await), [1, 2, 0]);
     assert_eq!(counts(letters.clone().limit(1).redrive().await), [1, 0, 0]);
     assert_left(&letters, &["4"]).await;
-    assert_eq!(counts(letters.purge().await), [1, 0, 0]);
+    assert_eq!(counts(letters.clone().all().purge().await), [1, 0, 0]);
     assert_left(&letters, &[]).await;
     assert_eq!(bodies(&broker.browse("sieve", 10).await.unwrap()), ["0", "1", "2", "5"]);
 }
@@ -65,7 +65,7 @@ async fn compaction_neither_drops_dead_letters_nor_restores_deleted_ones() {
     Kafka::shared().await.create_topic(TOPIC, 1, COMPACT_SOON).await;
     java::send(TOPIC, &[Raw::new("from Java").key("a")]).await;
     let (_, letters) = failed("swept", &[("a", 1), ("b", 2), ("a", 1), ("b", 1)]).await;
-    assert_eq!(counts(letters.clone().limit(1).purge().await), [1, 0, 0]);
+    assert_eq!(counts(letters.clone().limit(1).all().purge().await), [1, 0, 0]);
     assert_eq!(counts(letters.clone().cause("b").purge().await), [3, 2, 0]);
     compact(TOPIC, |records| records.iter().all(|record| record.value.is_some())).await;
     assert_left(&letters, &["0", "3"]).await;
@@ -106,7 +106,7 @@ async fn groups_and_queues_can_share_a_topic_for_dead_letters() {
         fail(broker, queue, &options, &[("test", 1)]).await;
     }
     assert_eq!(bodies(&letters(&ours, "pooled-b").list().await.unwrap()), ["pooled-b"]);
-    assert_eq!(counts(letters(&ours, "pooled-a").purge().await), [1, 0, 1]);
+    assert_eq!(counts(letters(&ours, "pooled-a").all().purge().await), [1, 0, 1]);
     assert_eq!(counts(letters(&ours, "pooled-b").redrive().await), [1, 0, 0]);
     assert_eq!(bodies(&ours.browse("pooled-b", 10).await.unwrap()), ["pooled-b"]);
     assert_left(&letters(&theirs, "pooled-a"), &["pooled-a"]).await;
@@ -126,7 +126,7 @@ async fn dead_letters_of_java_in_several_partitions_are_deleted_only_by_id() {
     fail(&broker, "spring", &options, &[("test", 1)]).await;
     let letters = DeadLetters::new(&broker, "spring").options(options);
     assert_left(&letters, &["a", "b", "c", "d", "ours"]).await;
-    assert_eq!(counts(letters.purge().await), [1, 0, 4]);
+    assert_eq!(counts(letters.clone().all().purge().await), [1, 0, 4]);
     assert_eq!(
         counts(letters.clone().id(format!("spring.dlq-{}-0", partitions[0])).purge().await),
         [1, 0, 3]

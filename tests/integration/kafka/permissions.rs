@@ -46,7 +46,7 @@ async fn the_permissions_of_the_table_suffice_and_cause_no_warning() {
     assert_eq!(DeadLetters::new(&viewer, "orders").list().await.unwrap().len(), 2);
     let operator = user("operator", &[read, write, "Read group billing."]).await;
     assert_eq!(DeadLetters::new(&operator, "orders").limit(1).redrive().await.unwrap().done, 1);
-    assert_eq!(DeadLetters::new(&operator, "orders").purge().await.unwrap().done, 1);
+    assert_eq!(DeadLetters::new(&operator, "orders").all().purge().await.unwrap().done, 1);
     assert_eq!(viewer.stats("orders").await.unwrap().delayed, Some(1));
     assert_eq!(viewer.browse("orders", 9).await.unwrap().len(), 1);
     // The only warning is the caveat of a redrive.

@@ -103,7 +103,7 @@ async fn records_retries_and_dead_letters_are_written_as_in_format_3() {
     let first = nack_all(&source, 1, Nack::retry_after(Duration::from_millis(1), "test")).await;
     nack_all(&source, 1, Nack::dead_letter(cause())).await;
     source.close().await.unwrap();
-    DeadLetters::new(&broker, "new.v1").purge().await.unwrap();
+    DeadLetters::new(&broker, "new.v1").all().purge().await.unwrap();
 
     assert_eq!(
         java::read("new.v1").await,

@@ -84,5 +84,5 @@ async fn a_purge_takes_the_dead_letter_that_was_just_confirmed() {
     let (nats, broker) = with_queue().await;
     broker.publish("orders.dlq", "").await.unwrap();
     let (lagging, _relay) = lagging(&nats).await;
-    assert_eq!(DeadLetters::new(&lagging, "orders").purge().await.unwrap().done, 1);
+    assert_eq!(DeadLetters::new(&lagging, "orders").all().purge().await.unwrap().done, 1);
 }

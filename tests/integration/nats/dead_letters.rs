@@ -90,7 +90,10 @@ async fn a_filter_finds_its_dead_letters_among_many_and_keeps_the_others() {
     assert_eq!((summary.done, summary.kept, summary.ended_early), (15, 1_485, false));
     assert_eq!(broker.stats("orders.dlq").await.unwrap().ready, 1_485);
     assert_eq!(broker.browse("orders", 100).await.unwrap().len(), 15);
-    assert_eq!((letters.purge().await.unwrap().done, letters.count().await.unwrap()), (1_485, 0));
+    assert_eq!(
+        (letters.clone().all().purge().await.unwrap().done, letters.count().await.unwrap()),
+        (1_485, 0)
+    );
 }
 
 #[tokio::test]

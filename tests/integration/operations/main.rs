@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod access;
+mod actions;
 mod browser;
+mod browser_actions;
 mod commands;
 mod compression;
 mod consuming;
@@ -37,6 +39,7 @@ mod sizes;
 mod small_files;
 mod stopping;
 mod tls;
+mod tour;
 mod unacked;
 mod verdicts;
 mod wait_queues;

@@ -76,7 +76,7 @@ async fn dead_letter_tools_need_exactly_the_documented_grants() {
     assert_eq!(letters.list().await.unwrap().len(), 1);
     assert_eq!(letters.redrive().await.unwrap().done, 1);
     broker.publish("orders.dlq", "b").await.unwrap();
-    assert_eq!(letters.purge().await.unwrap().done, 1);
+    assert_eq!(letters.all().purge().await.unwrap().done, 1);
 }
 
 #[tokio::test]

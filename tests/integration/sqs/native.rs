@@ -70,7 +70,7 @@ async fn an_event_is_opened_for_the_handler_and_stays_in_the_queues() {
         assert_eq!(handled.headers().get("detail-type"), Some(&"Order placed".into()));
         assert_eq!(handled.metadata::<Properties>().unwrap().envelope_id.as_deref(), Some("e-1"));
         assert_eq!(dead.peek().await.body(), Some(sent));
-        DeadLetters::new(&broker, &queue.name).purge().await.unwrap();
+        DeadLetters::new(&broker, &queue.name).all().purge().await.unwrap();
     }
 }
 

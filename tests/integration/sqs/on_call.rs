@@ -48,7 +48,7 @@ async fn a_redrive_goes_beyond_the_count_and_takes_no_message_twice() {
     let (summary, ()) = tokio::join!(letters.redrive(), fail_all());
     let summary = summary.unwrap();
     assert_eq!((summary.done, summary.total(), summary.ended_early), (30, Count::Exact(30), false));
-    assert_eq!(DeadLetters::new(&lagging(0).await, &queue).purge().await.unwrap().done, 30);
+    assert_eq!(DeadLetters::new(&lagging(0).await, &queue).all().purge().await.unwrap().done, 30);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,7 +116,7 @@ async fn an_edited_dead_letter_keeps_its_envelope() {
         let options = SourceOptions::default().with_body(body);
         dead_letter_next(broker.source_with(&queue, &options).await).await;
         let letters = DeadLetters::new(&broker, &queue).options(options).limit(1);
-        letters.edit(Edit::default().with_body("[7]")).redrive().await.unwrap();
+        letters.all().edit(Edit::default().with_body("[7]")).redrive().await.unwrap();
 
         let mut expected: Value = serde_json::from_str(sent).unwrap();
         expected[field] = edited;

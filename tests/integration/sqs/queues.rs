@@ -88,7 +88,7 @@ async fn dead_letters_are_listed_and_redriven() {
     let delivery = receive(&source).await;
     assert_eq!((delivery.message.id(), delivery.message.attempt()), ("b", 1));
     source.ack(delivery.receipt).await.unwrap();
-    let summary = DeadLetters::new(&broker, &queue).purge().await.unwrap();
+    let summary = DeadLetters::new(&broker, &queue).all().purge().await.unwrap();
     assert_eq!((summary.total, summary.done), (2, 2));
 }
 

@@ -1,4 +1,5 @@
--- Deletes waiting jobs, or promotes delayed ones if `ARGV[1]` is 1. The ids follow. Returns the number of changed jobs.
+-- Deletes waiting jobs, or promotes delayed ones if `ARGV[1]` is 1. Each further argument has the time at which a job was
+-- added, a space, and its id. Returns the number of changed jobs.
 if is_missing() then return nil end
 ignore_memory_limit()
 local queue = open(prefix)
@@ -30,5 +31,10 @@ local function promote(id)
 end
 
 local changed = 0
-for at = 2, #ARGV do changed = changed + (ARGV[1] == '1' and promote or delete)(ARGV[at]) end
+for at = 2, #ARGV do
+  local added_at, id = string.match(ARGV[at], '^(%d+) (.*)$')
+  if added_at == '0' or tonumber(call('HGET', prefix .. id, 'timestamp')) == tonumber(added_at) then
+    changed = changed + (ARGV[1] == '1' and promote or delete)(id)
+  end
+end
 return changed

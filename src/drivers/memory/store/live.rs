@@ -92,8 +92,9 @@ impl Queue {
         (count + deleted.len()) as u64
     }
 
-    /// Deletes the messages that a purge takes on the imitated broker.
-    pub(crate) fn empty(&mut self, facts: &LiveFacts) {
+    /// Deletes the messages that a purge takes on the imitated broker, and returns their number.
+    pub(crate) fn empty(&mut self, facts: &LiveFacts) -> u64 {
+        let before = Survey::from(self.stats()).known();
         self.ready.clear();
         if facts.retries != RetryPlace::WaitQueues {
             self.delayed.clear();
@@ -104,6 +105,7 @@ impl Queue {
             self.lease_ends.clear();
             self.notes.clear();
         }
+        before - Survey::from(self.stats()).known()
     }
 
     pub(crate) fn age_of_oldest(&self, now: Instant) -> Option<Duration> {

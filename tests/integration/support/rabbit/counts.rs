@@ -41,7 +41,7 @@ pub async fn a_slow_queue_is_not_taken_for_an_empty_one(node: &Node, broker: &Br
     assert!(error.kind() == ErrorKind::Timeout && error.to_string().contains("sluggish.dlq"), "{error}");
 
     std::fs::write(signal, "").unwrap();
-    assert_eq!(letters.purge().await.unwrap().done, 1);
+    assert_eq!(letters.all().purge().await.unwrap().done, 1);
 }
 
 /// `url` returns the URL for a port.
