@@ -225,7 +225,8 @@ async fn add_job(
             let letters = selection.letters(overview).all();
             return app.jobs.plan_letters(task, status, selection, letters, None).await;
         }
-        Task::RunNow => selection.waiting(overview).plan_run_now().await,
+        // The menu of a queue offers this on each of its lists.
+        Task::RunNow => selection.waiting(overview).delayed().plan_run_now().await,
         Task::Delete => selection.waiting(overview).all().plan_delete().await,
         Task::Empty => live::Plan::empty_queue(&overview.broker, &selection.name, options).await,
         Task::DeleteQueue => live::Plan::delete_queue(&overview.broker, &selection.name, options).await,

@@ -21,7 +21,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// More views than the default delivery limit of a quorum queue allows.
 const VIEWS: usize = 22;
 
-pub(crate) async fn dashboard(broker: &Broker, queue: &str) -> Web {
+async fn dashboard(broker: &Broker, queue: &str) -> Web {
     let router = Dashboard::new(Overview::new(broker).queues([queue])).behind_own_login().router().unwrap();
     Web::new(serve(router).await + "/")
 }
@@ -39,7 +39,7 @@ fn link(page: &str, name: &str) -> String {
 }
 
 #[track_caller]
-pub(crate) fn expect(page: &str, texts: &[&str]) {
+fn expect(page: &str, texts: &[&str]) {
     texts.iter().for_each(|text| assert!(page.contains(text), "{text}: {page}"));
 }
 
@@ -70,6 +70,9 @@ async fn dead_letters_and_waiting_messages_are_viewed_and_repaired(site: Site) {
     assert_eq!(arrived, [r#"0 1 {\"number\": 0}"#, "2 1 [7]", r#"3 1 {\"number\": 3}"#]);
 
     repair_waiting_messages(&site, &web).await;
+    let job = web.plan("plan-delete-queue?name=tour").await;
+    web.plan(&job.replace("job?", "run?")).await;
+    expect(&web.until(&job, "data-final").await, &["The queue was deleted"]);
 }
 
 /// Redrives the first of four dead letters, deletes the second, edits the third, and redrives the rest.
@@ -101,7 +104,13 @@ async fn repair_waiting_messages(site: &Site, web: &Web) {
     let list = web.get("messages?name=tour&list=ready").await;
     if ["rabbitmq", "aws_sqs"].contains(&site.broker.system()) {
         expect(&list, &["cannot be listed", "without delivering it"]);
-        return act(web, &link(&list, "plan-empty"), "2 messages?", "2 messages deleted").await;
+        act(web, &link(&list, "plan-empty"), "2 messages?", "2 messages deleted").await;
+        if site.name() == "rabbitmq" {
+            site.broker.publish_after("tour", "{}", HOUR).await.unwrap();
+            let button = link(&list, "plan-run-now");
+            act(web, &button, "Run 1 delayed message now?", "1 delayed message made ready").await;
+        }
+        return;
     }
     let messages = links(&list, "message");
     assert_eq!(messages.len(), 2, "{list}");
@@ -129,10 +138,12 @@ async fn delete_the_later_twin(site: &Site, web: &Web) {
     expect(&web.get("messages?name=tour&list=delayed").await, &["No messages found"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn views_cost_no_dead_letter_in_a_rabbitmq_queue_with_the_default_delivery_limit() {
-    let site = Site::rabbitmq().await;
-    let raw = Raw::connect(&site.url).await;
+mod views_cost_no_dead_letter_in_a_queue_with_the_default_delivery_limit {
+    crate::sites::on_each_broker!(@ views_cost_no_dead_letter_in_a_queue_with_the_default_delivery_limit: rabbitmq, amqp10);
+}
+
+async fn views_cost_no_dead_letter_in_a_queue_with_the_default_delivery_limit(site: Site) {
+    let raw = Raw::connect(&site.url.replace("amqp10:", "amqp:")).await;
     for queue in ["viewed", "viewed.dlq"] {
         raw.declare(queue, QueueType::Quorum, FieldTable::default()).await;
     }
