@@ -78,6 +78,7 @@ pub struct WaitingMessage {
     /// memory broker record it. Elsewhere, it lies after [`due_at`](Self::due_at).
     pub fetched_at: Option<SystemTime>,
     /// Tells it from other messages with the same id, headers and body, while it stays where it is.
+    #[cfg_attr(not(feature = "dashboard"), allow(dead_code))]
     pub(super) place: u64,
 }
 

@@ -52,6 +52,12 @@ impl Content {
         self.survey.known() + if self.survey.stats.delayed.is_none() { self.in_wait_queues() } else { 0 }
     }
 
+    /// Like [`known`](Self::known), without the messages in flight that a report still has after their consumer has left.
+    pub(super) fn current(&self) -> u64 {
+        let outdated = self.survey.stats.in_flight.filter(|_| self.has_report && !self.has_consumer());
+        self.known() - outdated.unwrap_or(0)
+    }
+
     /// Returns the number of settlements so far, unless it is unknown or lags.
     pub(super) fn settled(&self) -> Option<u64> {
         self.survey.totals.filter(|_| !self.has_partial_stats).map(|totals| totals.settled)

@@ -18,7 +18,7 @@ pub(super) struct Census {
 
 impl Census {
     fn of(content: &Content) -> Self {
-        Self { messages: content.known(), settled: content.settled() }
+        Self { messages: content.current(), settled: content.settled() }
     }
 
     /// Returns the reason to think that the queue has messages that it did not have at an earlier census.
@@ -75,7 +75,7 @@ impl WaitingMessages {
         Box::pin(async move {
             match self.broker.live_facts().emptying {
                 Emptying::Never(reason) => Err(self.unsupported("empty queue", reason)),
-                Emptying::AtOnce { takes_all, caveat } => self.plan_purge(takes_all, caveat).await,
+                Emptying::AtOnce { takes_all, caveat } => self.plan_at_once(takes_all, caveat).await,
                 Emptying::ByKeys => {
                     let content = Content::of(&self).await?;
                     // With a limit, publishers cannot keep the search going.
@@ -91,7 +91,7 @@ impl WaitingMessages {
         })
     }
 
-    async fn plan_purge(self, takes_all: bool, caveat: &str) -> Result<Plan> {
+    async fn plan_at_once(self, takes_all: bool, caveat: &str) -> Result<Plan> {
         let content = Content::of(&self).await?;
         let total = if takes_all { content.all() } else { content.purgeable() };
         let count = total.value().unwrap_or(content.survey.stats.ready);
