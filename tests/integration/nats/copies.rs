@@ -103,7 +103,7 @@ async fn an_imported_dead_letter_returns_to_its_own_consumer() {
 
     let letters = DeadLetters::new(&broker, "EVENTS").options(options("mail"));
     let line = json_lines::write(&letters.list().await.unwrap()[0]);
-    assert_eq!(letters.all().purge().await.unwrap().done, 1);
+    assert_eq!(letters.clone().all().purge().await.unwrap().done, 1);
     Import::new(&broker, "failed").run(line.as_bytes()).await.unwrap();
     assert_eq!(letters.redrive().await.unwrap().done, 1);
     assert_eq!(ack_next(&source).await.body(), "lamp");

@@ -14,21 +14,27 @@ use windlass::overview::Overview;
 use windlass::{Error, ErrorKind, Message};
 
 use crate::dashboard::letter;
-use crate::support::{bounded, receive};
+use crate::support::{bounded, receive, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn scene() -> MemoryBroker {
     let memory = MemoryBroker::new();
-    let _ = ["new", "twins", "orders"].map(|queue| memory.queue(queue));
+    let _ = ["new", "twins", "orders", "parcels"].map(|queue| memory.queue(queue));
     (0..5).for_each(|_| memory.queue("busy").publish("old"));
     for hours in [1, 24] {
         let twin = Message::new("{}").with_id("twin").with_key("acme");
         memory.broker().publish_after("twins", twin, hours * HOUR).await.unwrap();
     }
-    let letters = memory.queue("orders.dlq");
-    letters.publish(letter("typo", "validation", ""));
-    (0..1_000).for_each(|number| letters.publish(letter(&format!("m-{number}"), "panic", "")));
+    memory.queue("orders.dlq").publish(letter("typo", "validation", ""));
+    for queue in ["orders", "parcels"] {
+        let letters = memory.queue(&format!("{queue}.dlq"));
+        for number in 0..1_000 {
+            letters.publish(
+                letter(&format!("m-{number}"), "panic", "").with_header("windlass-origin-queue", queue),
+            );
+        }
+    }
     memory
 }
 
@@ -44,6 +50,14 @@ fn start(memory: &MemoryBroker, listener: &std::net::TcpListener) -> impl Future
     }
 }
 
+/// The queue has no other use, because the redrive can end before it meets the second fault.
+async fn lose_the_connection_after_198_copies(memory: &MemoryBroker) {
+    let parcels = memory.queue("parcels");
+    until("198 are copied", async || parcels.messages().len() >= 198).await;
+    parcels.fail_next(Operation::Publish, Error::new(ErrorKind::Unconfirmed, "publish"));
+    memory.queue("parcels.dlq").cut_connections();
+}
+
 async fn cause(event: &str, memory: &MemoryBroker) {
     match event {
         "1,000 messages arrive" => (0..1_000).for_each(|_| memory.queue("new").publish("{}")),
@@ -55,12 +69,6 @@ async fn cause(event: &str, memory: &MemoryBroker) {
             source.close().await.unwrap();
             (0..100).for_each(|_| memory.queue("busy").publish("new"));
         }
-        "the connection is lost after 198 copies" => {
-            let orders = memory.queue("orders");
-            orders.until(|orders| orders.messages().len() >= 198).await.unwrap();
-            orders.fail_next(Operation::Publish, Error::new(ErrorKind::Unconfirmed, "publish"));
-            memory.queue("orders.dlq").cut_connections();
-        }
         _ => panic!("unknown event: {event}"),
     }
 }
@@ -70,6 +78,8 @@ async fn an_action_changes_only_what_its_question_showed_and_reports_what_happen
     let (memory, listener) = (scene().await, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     listener.set_nonblocking(true).unwrap();
     let mut stop = start(&memory, &listener);
+    let shared = memory.clone();
+    let outage = tokio::spawn(async move { lose_the_connection_after_198_copies(&shared).await });
     let node = std::env::var("CHROMIUM_NODE").expect("run `export CHROMIUM_NODE=$(tests/servers/chromium)`");
     let mut browser = Command::new(node)
         .arg(format!("{}/operations/browser/actions.mjs", env!("CARGO_MANIFEST_DIR")))
@@ -96,7 +106,9 @@ async fn an_action_changes_only_what_its_question_showed_and_reports_what_happen
 
     let length = |queue| memory.queue(queue).messages().len();
     assert_eq!((length("new"), length("busy")), (1_000, 100));
-    assert!(length("orders") + length("orders.dlq") >= 1_001);
+    outage.await.unwrap();
+    assert!(length("parcels") + length("parcels.dlq") >= 1_000);
+    assert_eq!(length("orders") + length("orders.dlq"), 1_001);
     let broker = memory.broker();
     let [twin] = &WaitingMessages::new(&broker, "twins").list().await.unwrap()[..] else {
         panic!("one twin stays")

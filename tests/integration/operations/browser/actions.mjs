@@ -63,17 +63,16 @@ async function cancelKeepsTheFilter(page, arrive) {
     assert.equal(await page.getByLabel('Cause').inputValue(), 'panic');
 }
 
-async function startRedrive(page, rate) {
-    await page.goto(`${url}queue?name=orders&cause=panic`);
+async function startRedrive(page, queue, rate) {
+    await page.goto(`${url}queue?name=${queue}&cause=panic`);
     await click(page, 'button', 'Redrive…');
     await page.getByLabel('At most').fill(rate);
     await click(page, 'button', /^Redrive [\d,]+ dead letters/);
-    await heading(page, 'redriven…');
 }
 
+// The test cuts the connection after 198 copies.
 async function theConnectionIsLost(page, arrive) {
-    await startRedrive(page, '100');
-    await meanwhile('the connection is lost after 198 copies');
+    await startRedrive(page, 'parcels', '100');
     await arrive('It is unknown how many dead letters were redriven');
     const text = await page.locator('main').innerText();
     assert.match(text, /some may be in both queues/);
@@ -87,7 +86,8 @@ async function anEditAndARestartMeetARunningAction(browser) {
     await editor.goto(`${url}edit?name=orders&id=typo`);
     await editor.getByLabel('Body').fill('{"item": "lamp"}');
     await editor.getByLabel('Set a header').fill('fixed=yes');
-    await startRedrive(job, '1');
+    await startRedrive(job, 'orders', '1');
+    await heading(job, 'redriven…');
     await click(editor, 'button', 'Redrive…');
     await editor.getByText('Another action is in progress').waitFor();
     assert.equal(await editor.getByLabel('Body').inputValue(), '{"item": "lamp"}');
