@@ -23,6 +23,13 @@ pub fn shorten(text: &str, characters: usize) -> String {
     }
 }
 
+/// Returns a name to search for as it was entered, and without the spaces that copying often adds around it.
+pub fn spellings(name: &str) -> Vec<String> {
+    let mut spellings = vec![name.to_owned()];
+    spellings.extend(Some(name.trim()).filter(|bare| !bare.is_empty() && *bare != name).map(Into::into));
+    spellings
+}
+
 /// Replaces the middle of a text that has more characters with an ellipsis. For an error, which ends with its fix.
 pub(crate) fn abridge(text: String, characters: usize) -> String {
     let start = text.char_indices().nth(characters / 2);

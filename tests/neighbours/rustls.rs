@@ -16,6 +16,7 @@ async fn main() -> std::io::Result<()> {
         opened = windlass::open(&url) => panic!("{opened:?}"),
     }
     // This panics unless rustls has exactly one provider.
+    #[allow(deprecated)] // many libraries still call it
     let _ = rustls::ClientConfig::builder();
     Ok(())
 }

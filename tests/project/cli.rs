@@ -300,3 +300,16 @@ async fn the_pause_of_a_shared_limit_is_shown_and_ended() {
     assert_eq!(limit.paused_for().await.unwrap(), None);
     assert_eq!(run(&memory, "limit status payments-api").await.0, "limit payments-api is not paused");
 }
+
+#[tokio::test]
+async fn spaces_around_an_id_or_the_parts_of_a_header_are_ignored() {
+    let memory = MemoryBroker::new();
+    let (broker, _orders) = (memory.broker(), memory.queue("orders"));
+    let run = async |words: &[&str]| {
+        let cli = Cli::try_parse_from([&["windlass"], words].concat()).unwrap();
+        Box::pin(commands::run(&broker, None, &cli)).await.unwrap().json.unwrap()
+    };
+    run(&["publish", "orders", "{}", "--id", "m-1", "--header", "tenant = initech"]).await;
+    let found = run(&["messages", "list", "orders", "--id", "m-1 ", "--header", "tenant = initech"]).await;
+    assert_eq!(found[0]["headers"], json!({ "tenant": "initech" }));
+}

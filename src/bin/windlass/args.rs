@@ -232,8 +232,8 @@ pub(crate) struct Publish {
 
 fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) =
-        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
-    Ok((name.into(), value.into()))
+        text.split_once('=').filter(|(name, _)| !name.trim().is_empty()).ok_or("expected NAME=VALUE")?;
+    Ok((name.trim().into(), value.trim().into()))
 }
 
 #[derive(Debug, Args)]

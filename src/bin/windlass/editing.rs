@@ -82,10 +82,10 @@ fn prepare(message: &Message, body: Option<Vec<u8>>, changes: &Changes) -> (Edit
         preview.push(format!("the header \"{name}\" {effect}"));
         edit = edit.without_header(name);
     }
-    for (name, value) in changes.set_header.iter().map(|(name, value)| (name.trim(), value.trim())) {
+    for (name, value) in &changes.set_header {
         let effect = if exists(name) { "will be changed to" } else { "will be added with" };
         preview.push(format!("the header \"{name}\" {effect} \"{}\"", shorten(value, MAX_SHOWN)));
-        edit = edit.with_header(name, value);
+        edit = edit.with_header(name, &**value);
     }
     (edit, preview)
 }

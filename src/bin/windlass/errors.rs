@@ -19,7 +19,9 @@ fn advice(fix: Fix) -> &'static str {
             "set `--group` to the name of a durable consumer, or create one with `nats consumer add`"
         }
         Fix::NameDeadLetterQueue => "name that one with `--dead-letter-queue`",
-        Fix::FindDeadLetterQueue => "name that one with `--dead-letter-queue`, or pass `--admin-url` to find it",
+        Fix::FindDeadLetterQueue => {
+            "name that one with `--dead-letter-queue`, or pass `--admin-url` to find it"
+        }
         Fix::LookUpVariables => "`windlass --help` lists the valid names",
         Fix::CheckAdminLogin => "check WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD",
         Fix::CheckAdminCertificates => "check the host in the URL, and `--admin-ca-file`",

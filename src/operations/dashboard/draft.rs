@@ -6,9 +6,9 @@
 use std::collections::HashSet;
 use std::fmt::Write as _;
 
-use crate::text::deceptive;
 use crate::codec::charset::readable_body;
 use crate::message::Message;
+use crate::text::deceptive;
 
 /// The size of the longest text. The server accepts forms of 2 MiB, in which a line break takes six bytes.
 const MAX_BYTES: usize = 256 << 10;
@@ -47,7 +47,8 @@ impl Draft {
 
 /// Also marks the first character of anything that looks like a mark.
 fn with_marks(body: &str) -> String {
-    let (hidden, mut text) = (HashSet::<_>::from_iter(deceptive(body).map(|(index, _)| index)), String::new());
+    let (hidden, mut text) =
+        (HashSet::<_>::from_iter(deceptive(body).map(|(index, _)| index)), String::new());
     for (index, character) in body.char_indices() {
         if character == '\r' || hidden.contains(&index) || body[index..].starts_with(MARK) {
             let _ = write!(text, "{MARK}{:04X}⟩", u32::from(character)); // writing to a string cannot fail

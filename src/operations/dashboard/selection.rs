@@ -11,7 +11,7 @@ use crate::live::WaitingMessages;
 use crate::message::Message;
 use crate::operations::conditions::{Conditions, fingerprint};
 use crate::overview::Overview;
-use crate::text::shorten;
+use crate::text::{shorten, spellings};
 
 /// The number of messages on a page.
 pub(super) const ROWS: u64 = 25;
@@ -234,9 +234,9 @@ impl Selection {
         };
         headers.dedup();
         Conditions {
-            ids: spellings(&self.id),
-            kinds: spellings(&self.message_kind),
-            keys: spellings(&self.key),
+            ids: names(&self.id),
+            kinds: names(&self.message_kind),
+            keys: names(&self.key),
             errors: list(&self.error),
             headers,
             texts: list(&self.text),
@@ -250,7 +250,7 @@ impl Selection {
 
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
-        let letters = spellings(&self.cause).into_iter().fold(letters, DeadLetters::cause);
+        let letters = names(&self.cause).into_iter().fold(letters, DeadLetters::cause);
         match (age(&self.older_than).transpose(), age(&self.newer_than).transpose()) {
             (Ok(older), Ok(newer)) => letters
                 .older_than(older.unwrap_or(Duration::ZERO))
@@ -321,11 +321,8 @@ fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Returns a name as it was entered, and without the spaces that copying often adds around it.
-fn spellings(text: &str) -> Vec<String> {
-    let mut spellings = Vec::from_iter([text, text.trim()].into_iter().filter_map(given).map(String::from));
-    spellings.dedup();
-    spellings
+fn names(text: &str) -> Vec<String> {
+    given(text).map(spellings).unwrap_or_default()
 }
 
 fn age(text: &str) -> Option<Result<Duration, humantime::DurationError>> {

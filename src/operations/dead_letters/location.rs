@@ -72,7 +72,8 @@ impl DeadLetters {
 
     fn not_found(&self, Location { queue, .. }: &Location) -> Error {
         let fix = if self.broker.has_catalog() { Fix::NameDeadLetterQueue } else { Fix::FindDeadLetterQueue };
-        let cause = format!("queue \"{queue}\" does not exist, but a dead-letter exchange may lead to another queue");
+        let cause =
+            format!("queue \"{queue}\" does not exist, but a dead-letter exchange may lead to another queue");
         Error::new(ErrorKind::NotFound, "find queue").with_fix(cause, fix)
     }
 }

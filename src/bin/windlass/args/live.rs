@@ -106,14 +106,19 @@ pub(crate) struct Filter {
 macro_rules! filtered {
     ($selected:expr, $filter:expr) => {{
         let filter = $filter;
-        let selected = filter.kinds.iter().fold($selected, |selected, kind| selected.kind(kind));
-        let selected = filter.keys.iter().fold(selected, |selected, key| selected.key(key));
+        let names =
+            |all: &[String]| Vec::from_iter(all.iter().flat_map(|name| windlass::text::spellings(name)));
+        let selected = names(&filter.kinds).iter().fold($selected, |selected, kind| selected.kind(kind));
+        let selected = names(&filter.keys).iter().fold(selected, |selected, key| selected.key(key));
         let selected = filter.errors.iter().fold(selected, |selected, text| selected.error_contains(text));
-        let selected = filter.ids.iter().fold(selected, |selected, id| selected.id(id));
+        let selected = names(&filter.ids).iter().fold(selected, |selected, id| selected.id(id));
         let selected = filter.texts.iter().fold(selected, |selected, text| selected.body_contains(text));
         filter.headers.iter().fold(selected, |selected, header| match header.split_once('=') {
-            Some((name, value)) => selected.header(name, value),
-            None => selected.has_header(header),
+            Some((name, value)) => {
+                let values = windlass::text::spellings(value);
+                values.iter().fold(selected, |selected, value| selected.header(name.trim(), value))
+            }
+            None => selected.has_header(header.trim()),
         })
     }};
 }
