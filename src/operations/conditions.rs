@@ -1,7 +1,7 @@
 //! The conditions that select both dead letters and waiting messages. Does no I/O.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -16,7 +16,8 @@ use crate::source::DeadLetter;
 /// A message must meet each condition that is set, with any of its values.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Conditions {
-    pub(super) ids: Vec<String>,
+    /// An empty set selects nothing.
+    pub(super) ids: Option<BTreeSet<String>>,
     pub(super) kinds: Vec<String>,
     pub(super) keys: Vec<String>,
     pub(super) errors: Vec<String>,
@@ -27,13 +28,17 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
+    pub(super) fn add_ids(&mut self, ids: impl IntoIterator<Item: Into<String>>) {
+        self.ids.get_or_insert_default().extend(ids.into_iter().map(Into::into));
+    }
+
     pub(super) fn matches(
         &self,
         message: &Message,
         letter: Option<&DeadLetter>,
         error: Option<&str>,
     ) -> bool {
-        any_or_none(&self.ids, |id| id == message.id())
+        self.ids.as_ref().is_none_or(|ids| ids.contains(message.id()))
             && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(cut_kind(kind)))
             && any_or_none(&self.keys, |key| has_key(message, key))
             && any_or_none(&self.errors, |text| error.is_some_and(|error| wording::contains(error, text)))

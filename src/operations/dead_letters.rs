@@ -191,9 +191,14 @@ impl DeadLetters {
         self
     }
 
-    /// Selects the message with this id. Call it again to add another id.
-    pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.filter.conditions.ids.push(id.into());
+    /// Selects the message with this id. Call it again to add another id, but pass a list to [`ids`](Self::ids).
+    pub fn id(self, id: impl Into<String>) -> Self {
+        self.ids([id])
+    }
+
+    /// Selects the messages with these ids. An empty list selects none, whereas a loop over it would set no filter.
+    pub fn ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.filter.conditions.add_ids(ids);
         self
     }
 

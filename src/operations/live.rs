@@ -127,12 +127,17 @@ impl WaitingMessages {
         Self { parts: &[Part::InFlight], ..self }
     }
 
-    /// Selects the message with this id. Call it again to add another id.
+    /// Selects the message with this id. Call it again to add another id, but pass a list to [`ids`](Self::ids).
     ///
     /// On NATS, an id also selects a message that was delivered and not acked, such as a
     /// [poison message](crate::guide::poison_messages).
-    pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.conditions.ids.push(id.into());
+    pub fn id(self, id: impl Into<String>) -> Self {
+        self.ids([id])
+    }
+
+    /// Selects the messages with these ids. An empty list selects none, whereas a loop over it would set no filter.
+    pub fn ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.conditions.add_ids(ids);
         self
     }
 
@@ -240,7 +245,7 @@ impl WaitingMessages {
                     }
                     if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 };
-                let is_named = part == Part::Ready && !self.conditions.ids.is_empty();
+                let is_named = part == Part::Ready && self.conditions.ids.is_some();
                 let reach = if is_named { Reach::Named } else { Reach::Exact };
                 let visitor = Visitor::new(part, reach, limit, &mut judge);
                 let view = self.broker.view(&self.queue, &self.options)?;

@@ -56,7 +56,7 @@ impl Conditions {
             by_name.entry(name).or_default().push(header);
         }
         let others = [
-            any_of("id", ids),
+            any_of("id", ids.iter().flatten()),
             any_of("kind", kinds),
             any_of("key", keys),
             any_of("error contains", errors),
@@ -69,7 +69,7 @@ impl Conditions {
     pub(super) fn narrows(&self) -> bool {
         let Self { ids, kinds, keys, errors, headers, texts, fingerprints } = self;
         let is_search = |texts: &[String]| !texts.is_empty() && !texts.contains(&String::new());
-        !(ids.is_empty() && kinds.is_empty() && keys.is_empty() && headers.is_empty())
+        !(ids.is_none() && kinds.is_empty() && keys.is_empty() && headers.is_empty())
             || is_search(errors)
             || is_search(texts)
             || fingerprints.is_some()
@@ -81,6 +81,6 @@ pub(super) fn require_choice(has_chosen: bool, operation: &'static str, queue: &
     if has_chosen {
         return Ok(());
     }
-    let text = "no filter is set, so nothing was changed; add one, such as `id`, or call `all` to select every message";
+    let text = "no filter is set, so nothing was changed; add one, such as `ids`, or call `all` to select every message";
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("queue", queue))
 }

@@ -81,6 +81,22 @@ async fn an_empty_list_of_ids_neither_deletes_nor_overwrites_a_dead_letter() {
 }
 
 #[tokio::test]
+async fn a_list_of_ids_selects_only_those_even_if_it_is_empty() {
+    let (memory, orders) = with_dead_letters(10).await;
+    publish(&orders, 10);
+    let letters = DeadLetters::new(&memory.broker(), "orders").cause("terminal");
+    let waiting = WaitingMessages::new(&memory.broker(), "orders");
+    assert_eq!(letters.clone().ids([""; 0]).redrive().await.unwrap().done, 0);
+    for ids in [&[][..], &["3", "4"]] {
+        let purged = letters.clone().ids(ids.iter().copied()).purge().await.unwrap().done;
+        let deleted =
+            waiting.clone().ids(ids.iter().copied()).plan_delete().await.unwrap().run().await.unwrap();
+        assert_eq!([purged, deleted], [ids.len() as u64; 2]);
+    }
+    assert_eq!((orders.dead_letters().len(), orders.messages().len()), (8, 8));
+}
+
+#[tokio::test]
 async fn a_queue_is_not_deleted_with_messages_that_were_not_counted() {
     for (counted, handled, arrived) in [(0, 0, 1_000), (5, 5, 100), (5, 5, 3)] {
         let (broker, orders) = shop("postgres");

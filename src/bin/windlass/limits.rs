@@ -14,6 +14,9 @@ use super::terminal::{Output, printable};
 const NOT_PAUSED: &str = "a name that no service uses has no pause, either; if you expected one, check the \
                           name, and that the URL is that of the limit's store";
 
+const STILL_DELAYED: &str =
+    "messages that a handler has postponed keep their delays; `windlass messages run-now` ends those";
+
 pub(crate) async fn run(broker: &Broker, command: &Limit) -> Result<Output> {
     let (Limit::Status { name } | Limit::Resume { name }) = command;
     let left = broker.change_pause(name, Pause::Read).await?;
@@ -39,5 +42,10 @@ pub(crate) async fn run(broker: &Broker, command: &Limit) -> Result<Output> {
             )
         }
     };
-    Ok(output.with_notes(left.is_zero().then(|| NOT_PAUSED.to_owned())))
+    let note = match command {
+        _ if left.is_zero() => Some(NOT_PAUSED),
+        Limit::Resume { .. } => Some(STILL_DELAYED),
+        Limit::Status { .. } => None,
+    };
+    Ok(output.with_notes(note.map(Into::into)))
 }

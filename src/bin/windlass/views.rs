@@ -198,6 +198,9 @@ pub(crate) fn content_to_json(shown: &Shown) -> Value {
         "body": text,
         "body_base64": text.is_none().then(|| STANDARD.encode(message.body())),
     });
+    if let Some(id) = message.correlation_id() {
+        json["correlation_id"] = id.into();
+    }
     if let Some(kind) = kind(message) {
         json["kind"] = kind.into();
     }

@@ -234,7 +234,7 @@ impl Selection {
         };
         headers.dedup();
         Conditions {
-            ids: names(&self.id),
+            ids: given(&self.id).map(|id| spellings(id).into_iter().collect()),
             kinds: names(&self.message_kind),
             keys: names(&self.key),
             errors: list(&self.error),

@@ -117,8 +117,8 @@ impl Selector<'_> {
     pub(super) fn judge(&self, message: &Message) -> Verdict {
         let letter = DeadLetter::of(message);
         let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
-        let is_adopted =
-            || self.includes_unknown_origin || self.filter.conditions.ids.iter().any(|id| id == message.id());
+        let is_named = || self.filter.conditions.ids.as_ref().is_some_and(|ids| ids.contains(message.id()));
+        let is_adopted = || self.includes_unknown_origin || is_named();
         match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
             (Some(false), _) if self.may_be_shared => Verdict::Neighbour,
             (None, Some(_)) if self.may_be_shared && !is_adopted() => Verdict::Neighbour,

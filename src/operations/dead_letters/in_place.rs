@@ -24,7 +24,7 @@ impl DeadLetters {
         let is_worth_it = match action {
             // A run that takes all leaves no order to keep, and needs no memory for keys.
             Action::Delete => !self.filter.is_empty() || location.may_be_shared,
-            _ => !self.filter.conditions.ids.is_empty(),
+            _ => self.filter.conditions.ids.is_some(),
         };
         if !is_worth_it || !self.broker.live_facts().has_dead_letters_in_place {
             return Ok(None);

@@ -21,11 +21,14 @@ const DUMPS: [Dump; 4] = [
         origin: "RabbitMQ's management API or `rabbitmqadmin`",
         fields: &["payload", "payload_bytes", "payload_encoding"],
         filter: "(.payload_encoding == \"base64\") as $binary | \
-                 if (.payload | utf8bytelength) * (if $binary then 0.75 else 1 end) < .payload_bytes \
+                 if (.payload | if $binary then rtrimstr(\"=\") | rtrimstr(\"=\") | length * 0.75 \
+                 else utf8bytelength end) < .payload_bytes \
                  then error(\"a payload is cut off; dump it without truncate\") else . end | \
-                 {windlass_message: 1, (if $binary then \"body_base64\" else \"body\" end): .payload} + \
+                 {windlass_message: 1, (if $binary then \"body_base64\" else \"body\" end): .payload, \
+                 route: (if .exchange == \"\" then null else {exchange, key: .routing_key} end)} + \
                  (.properties | objects // {} | {id: .message_id, content_type, content_encoding, \
-                 correlation_id, headers: (.headers | objects // {})})",
+                 correlation_id, amqp: {type, app_id, reply_to, priority, timestamp}, \
+                 headers: (.headers | objects // {})})",
     },
     Dump {
         origin: "`kcat -J`",
@@ -43,7 +46,8 @@ const DUMPS: [Dump; 4] = [
     Dump {
         origin: "`windlass --json`",
         fields: &["id", "content_type", "content_encoding", "headers", "body", "body_base64"],
-        filter: "{windlass_message: 1, id, content_type, content_encoding, headers, body, body_base64}",
+        filter: "{windlass_message: 1, id, content_type, content_encoding, correlation_id, headers, body, \
+                 body_base64}",
     },
 ];
 
@@ -71,7 +75,7 @@ pub(super) fn explain_array() -> String {
 
 fn advice(cause: &str, filter: &str) -> String {
     format!(
-        "{cause}; to publish the messages in it, pipe it through `jq -c '{filter}'`; if each line really is a \
+        "{cause}; convert it with `jq -c '{filter}'` into a new file, and publish that; if each line really is a \
          body, use `jq -cR '{{windlass_message: 1, content_type: \"application/json\", body: .}}'`"
     )
 }

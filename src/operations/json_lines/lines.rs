@@ -13,6 +13,9 @@ use crate::text::Charset;
 /// The operation of the errors that concern the whole input.
 const OPERATION: &str = "read input";
 
+const SPANS_LINES: &str = "a JSON value spans several lines; put each message on one line with `jq -c .` (for an \
+                           array of messages, `jq -c '.[]'`)";
+
 /// A line that is not empty.
 pub(super) struct Line {
     pub(super) number: u64,
@@ -24,6 +27,10 @@ pub(super) struct Line {
 impl Line {
     pub(super) fn text(&self) -> &[u8] {
         self.raw.trim_ascii()
+    }
+
+    fn is_indented(&self) -> bool {
+        self.raw.first().is_some_and(u8::is_ascii_whitespace)
     }
 }
 
@@ -77,20 +84,32 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 self.ahead.extend(next);
             }
             let Some(next) = self.ahead.get(index).filter(|next| next.bytes <= self.max_bytes) else { break };
-            let is_indented = next.raw.first().is_some_and(u8::is_ascii_whitespace);
             text.push(b'\n');
             text.extend_from_slice(next.text());
             match parse(&text) {
-                _ if only_opens && is_indented => {}
+                _ if only_opens && next.is_indented() => {}
                 Err(error) if !error.is_eof() => break,
                 Err(_) if index == 0 => continue,
                 _ => {}
             }
-            let text = "a JSON value spans several lines; put each message on one line with `jq -c .` (for \
-                an array of messages, `jq -c '.[]'`)";
+            let text = dumps::explain(&self.whole_value(first).await?).unwrap_or_else(|| SPANS_LINES.into());
             return Err(refusal(text, first.number));
         }
         Ok(())
+    }
+
+    /// Joins the lines of an indented value, as far as one line may be long.
+    async fn whole_value(&mut self, first: &Line) -> Result<Vec<u8>> {
+        let mut text = first.text().to_vec();
+        while text.len() <= self.max_bytes
+            && let Some(line) = self.next().await?
+        {
+            text.extend_from_slice(line.text());
+            if !line.is_indented() {
+                break;
+            }
+        }
+        Ok(text)
     }
 
     async fn read(&mut self) -> Result<Option<Line>> {

@@ -63,7 +63,7 @@ impl WaitingMessages {
             self.refuse(operation, self.broker.live_facts().no_changes)?;
             let mut found = Found::default();
             self.find(&mut found).await?;
-            let unacked = if change == Change::Delete && !self.conditions.ids.is_empty() {
+            let unacked = if change == Change::Delete && self.conditions.ids.is_some() {
                 None
             } else {
                 self.hidden_retries_caveat().await?

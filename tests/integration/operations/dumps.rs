@@ -75,19 +75,26 @@ async fn a_dump_of_the_rabbitmq_management_api_is_converted() {
     let site = Site::sqlite().await;
     let dumped = |payload: &str, bytes: u32, encoding: &str, properties: Value| {
         json!({
-            "payload_bytes": bytes, "redelivered": false, "exchange": "", "routing_key": "orders",
+            "payload_bytes": bytes, "redelivered": false, "exchange": "events", "routing_key": "orders",
             "message_count": 1, "properties": properties, "payload": payload, "payload_encoding": encoding,
         })
     };
     let properties = json!({
         "message_id": "m-1", "delivery_mode": 2, "headers": { "tenant": "acme" }, "content_type": "application/json",
+        "type": "order.paid",
     });
     let first = dumped(r#"{"item": "lamp"}"#, 16, "string", properties);
     let second = dumped("/wA=", 2, "base64", json!([]));
-    assert_are_orders(&convert(&site, &json!([first, second]).to_string()).await);
+    let dump = json!([first, second]);
+    assert_are_orders(&convert(&site, &format!("{dump:#}")).await);
+    let lines = follow_advice(&site, &dump.to_string(), "-c").await;
+    let message = windlass::json_lines::read(lines.output.lines().next().unwrap().as_bytes()).unwrap();
+    let kind = message.metadata::<windlass::rabbitmq::Properties>().unwrap().kind.as_deref();
+    assert_eq!((kind, message.routing_key()), (Some("order.paid"), Some("orders")));
+    assert_are_orders(&publish(&site, lines).await);
     assert_are_orders(&convert(&site, &format!("{first}\n{second}\n")).await);
 
-    let truncated = json!([dumped("/wA=", 4, "base64", json!([]))]).to_string();
+    let truncated = json!([dumped("/wA=", 3, "base64", json!([]))]).to_string();
     follow_advice(&site, &truncated, "-c").await.expect(5, &["a payload is cut off"]);
 }
 
@@ -111,7 +118,7 @@ async fn a_dump_of_the_aws_cli_is_converted() {
         },
         { "MessageId": "5fea7757", "ReceiptHandle": "AQEC", "MD5OfBody": "fafc", "Body": "desk" },
     ]});
-    let messages = convert(&Site::sqlite().await, &dump.to_string()).await;
+    let messages = convert(&Site::sqlite().await, &format!("{dump:#}")).await;
     assert_eq!(bodies(&messages), [&br#"{"item": 7}"#[..], b"desk"]);
     assert_eq!(tenant(&messages[0]), Some("acme"));
 }
@@ -121,7 +128,9 @@ async fn the_json_of_peek_is_converted() {
     let site = Site::sqlite().await;
     site.fill("orders", orders()).await;
     let dump = site.program.json("messages peek orders --limit 2").await;
-    assert_are_orders(&convert(&site, &dump.to_string()).await);
+    for input in [dump.to_string(), format!("{dump:#}")] {
+        assert_are_orders(&convert(&site, &input).await);
+    }
 }
 
 #[tokio::test]

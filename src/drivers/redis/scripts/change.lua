@@ -7,7 +7,7 @@ local has_group = { [stream] = groups[group], [retries] = groups_of(retries)[gro
 
 local function delete_entry(key, id)
   local pending = has_group[key] and redis.call('XPENDING', key, group, id, id, 1)[1]
-  if pending and pending[3] < tonumber(lease_of(pending[2])) then return 0 end
+  if pending and lease_left_of(pending) > 0 then return 0 end
   if pending then redis.call('XACK', key, group, id) end
   return redis.call('XDEL', key, id)
 end

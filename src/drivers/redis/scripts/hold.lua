@@ -18,7 +18,7 @@ local function is_waiting()
     return false
   end
   local pending = groups_of(key)[group] and redis.call('XPENDING', key, group, position, position, 1)[1]
-  return not (pending and pending[3] < tonumber(lease_of(pending[2]))) and redis.call('XRANGE', key, position, position)[1]
+  return not (pending and lease_left_of(pending) > 0) and redis.call('XRANGE', key, position, position)[1]
 end
 
 return is_waiting() and redis.call('SET', lock, '', 'NX', 'PX', ARGV[5]) and 1 or 0
