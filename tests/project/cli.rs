@@ -186,7 +186,7 @@ fn errors_have_exit_codes_and_no_passwords() {
             3,
             "queue \"orders\" does not exist; create it with `windlass create`",
         ),
-        ("create orders --max-per-key 0", Some("memory:"), 2, "use 1 for ordering"),
+        ("create orders --max-per-key 0", Some("memory:"), 2, "'--max-per-key <COUNT>'"),
         (
             "status `create_queue`",
             Some("memory:"),

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand};
 use windlass::connection::Settings;
 use windlass::source::{Body, SourceOptions};
@@ -230,6 +231,10 @@ pub(crate) struct Publish {
     pub(crate) dry_run: bool,
 }
 
+fn positive() -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..)
+}
+
 fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.trim().is_empty()).ok_or("expected NAME=VALUE")?;
@@ -247,7 +252,7 @@ pub(crate) struct Relay {
     to_url: Option<String>,
 
     /// Maximum number of messages to publish concurrently [default: 512]
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = positive())]
     pub(crate) max_concurrent: Option<usize>,
 }
 
@@ -337,7 +342,7 @@ pub(crate) struct Create {
     pub(crate) topology: Option<PathBuf>,
 
     /// Create keyed queues with at most this many messages in flight per key. Use 1 to process each key in order
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = positive())]
     pub(crate) max_per_key: Option<usize>,
 
     /// TOML file with the RabbitMQ virtual host, user and policies to create. Requires `--admin-url`. The password of a new
@@ -352,7 +357,7 @@ pub(crate) struct Convert {
     pub(crate) queue: String,
 
     /// Maximum number of messages in flight per key. Use 1 to process each key in order
-    #[arg(long, value_name = "COUNT", required_unless_present = "plain")]
+    #[arg(long, value_name = "COUNT", value_parser = positive(), required_unless_present = "plain")]
     pub(crate) max_per_key: Option<usize>,
 
     /// Convert back to a plain queue

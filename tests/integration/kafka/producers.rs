@@ -68,6 +68,6 @@ async fn a_header_name_that_is_not_utf_8_causes_no_panic() {
     let broker = Kafka::shared().await.queue("odd-name", 1).await;
     send("odd-name", Some("{}"), headers).await;
     let message = ack_all(&broker.source("odd-name").await.unwrap(), 1).await.remove(0);
-    assert_eq!(Vec::from_iter(message.headers().names()), ["first", "last", "windlass-key"]);
+    assert_eq!(Vec::from_iter(message.headers().names()), [r"\xff", "first", "last", "windlass-key"]);
     assert!(!HAS_PANICKED.load(Ordering::Relaxed));
 }

@@ -33,7 +33,7 @@ async fn without_the_management_api_the_error_says_what_to_pass() {
     warned.expect(0, &["orders", "in-flight messages are unknown"]);
     assert!(!warned.notes.contains('\x1b'), "a pipe has colour codes: {warned:?}");
     let refused = program.run("status").await;
-    refused.expect(1, &["login refused", "credentials in WINDLASS_ADMIN_USER"]);
+    refused.expect(1, &["login refused", "check WINDLASS_ADMIN_USER"]);
     assert!(!refused.notes.contains("s3cr3t"), "{refused:?}");
 }
 

@@ -113,5 +113,5 @@ async fn a_relay_without_a_destination_or_an_outbox_does_not_start() {
     site.program
         .run("relay outbox --to-url memory: --max-concurrent 0")
         .await
-        .expect(2, &["`--max-concurrent`"]);
+        .expect(2, &["'--max-concurrent <COUNT>'"]);
 }

@@ -19,13 +19,15 @@ keyed_tests!(connect());
 
 #[tokio::test]
 async fn any_client_can_set_a_key_and_a_deleted_entry_blocks_none() {
-    let (_server, redis, broker) = after(&[
+    let (_server, redis, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    for entry in [
         "XADD orders 1 body x id a1 windlass-key a",
         "XADD orders 2 body x id a2 windlass-key a",
         r#"XADD orders 3 body x id a3 properties {"headers":{"windlass-key":"a"}}"#,
-    ])
-    .await;
-    broker.create_keyed_queue("orders", 1).await.unwrap();
+    ] {
+        run::<()>(&redis, entry).await;
+    }
     let trial = Trial::open(&broker, "orders").await;
     let [first] = trial.expect(["a1"]).await;
     run::<()>(&redis, "XDEL orders 2").await;

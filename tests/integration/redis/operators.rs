@@ -136,7 +136,8 @@ async fn entries_that_another_client_has_released_are_delivered() {
             run::<()>(&redis, &format!("XNACK orders {name} {release}")).await;
         }
         assert_eq!(broker.browse_with("orders", &group(name), 9).await.unwrap().len(), 3);
-        let in_flight = windlass::live::WaitingMessages::new(&broker, "orders").options(group(name)).in_flight();
+        let in_flight =
+            windlass::live::WaitingMessages::new(&broker, "orders").options(group(name)).in_flight();
         assert_eq!(in_flight.list().await.unwrap().len(), 2);
 
         let patient = windlass::open(&format!("{}?lease_ms=3600000", url(&server))).await.unwrap();
