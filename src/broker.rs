@@ -68,7 +68,7 @@ use crate::connection::Compression;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::trace::are_spans_enabled;
-use crate::queue::missing;
+use crate::queue::{check_existing_name, missing};
 use crate::source::{MessageSource, ReadStats, SourceOptions, describe};
 
 /// A connection to a broker. Clones share it.
@@ -146,6 +146,7 @@ impl Broker {
 
     /// Returns the view of a queue, unless the broker lacks one of the options.
     pub(crate) fn view<'a>(&self, queue: &'a str, options: &'a SourceOptions) -> Result<View<'a>> {
+        check_existing_name("find queue", queue)?;
         self.0.facts.check_options(queue, options)?;
         Ok(View { queue, options })
     }

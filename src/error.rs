@@ -16,12 +16,6 @@ pub(crate) use escaped::{Escaped, OneLine};
 pub use fix::Fix;
 pub(crate) use panic::{Caught, catch, catch_async, catch_started, panic_text};
 
-use crate::text::abridge;
-
-/// The characters that an error keeps of its explanation, and of each piece of context. They can quote any input.
-const MAX_MESSAGE: usize = 4_000;
-const MAX_CONTEXT: usize = 1_000;
-
 /// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -178,10 +172,10 @@ impl Error {
         }))
     }
 
-    /// Sets the explanation, such as `the lease is 0 s; use at least 1 s`. Of a very long one, the middle is left out.
+    /// Sets the explanation, such as `the lease is 0 s; use at least 1 s`.
     #[must_use]
     pub fn with_message(mut self, message: impl Into<String>) -> Self {
-        self.0.message = Some(abridge(message.into(), MAX_MESSAGE));
+        self.0.message = Some(message.into());
         self.0.fix = None;
         self
     }
@@ -212,7 +206,7 @@ impl Error {
     /// Adds a piece of context, such as the queue. Never pass a password.
     #[must_use]
     pub fn with_context(mut self, key: &'static str, value: impl Into<String>) -> Self {
-        self.0.context.push((key, abridge(value.into(), MAX_CONTEXT)));
+        self.0.context.push((key, value.into()));
         self
     }
 

@@ -326,6 +326,13 @@ pub(crate) fn check_name(operation: &'static str, name: &str) -> Result<()> {
         .with_context("name", shorten(name, 60).escape_debug().to_string()))
 }
 
+/// Returns an error for a name that is too long for any broker, so that no later error repeats all of it.
+///
+/// The queue of another program can have a longer name than [`check_name`] allows, or be named by a URL.
+pub(crate) fn check_existing_name(operation: &'static str, name: &str) -> Result<()> {
+    if name.len() > 4 * LONGEST_NAME { check_name(operation, name) } else { Ok(()) }
+}
+
 /// Returns the error for a queue that does not exist.
 pub(crate) fn missing(operation: &'static str, queue: &str) -> Error {
     Error::new(ErrorKind::NotFound, operation)

@@ -30,18 +30,6 @@ pub fn spellings(name: &str) -> Vec<String> {
     spellings
 }
 
-/// Replaces the middle of a text that has more characters with an ellipsis. For an error, which ends with its fix.
-pub(crate) fn abridge(text: String, characters: usize) -> String {
-    let start = text.char_indices().nth(characters / 2);
-    let end = text.char_indices().nth_back(characters / 2);
-    match start.zip(end) {
-        Some(((start, _), (end, last))) if start <= end => {
-            format!("{}…{}", &text[..start], &text[end + last.len_utf8()..])
-        }
-        _ => text,
-    }
-}
-
 /// Returns a duration in its two largest units, such as `3m 20s`. The CLI accepts this form.
 pub(crate) fn duration(duration: Duration) -> String {
     let exact = humantime::format_duration(duration).to_string();
@@ -57,16 +45,12 @@ pub fn age(age: Duration) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{abridge, age, cut, duration, shorten};
+    use super::{age, cut, duration, shorten};
 
     #[test]
     fn a_text_is_cut_between_characters() {
         assert_eq!([0, 1, 2, 3, 9].map(|bytes| cut("aéb", bytes)), ["", "a", "a", "aé", "aéb"]);
         assert_eq!([0, 2, 3].map(|characters| shorten("aéb", characters)), ["…", "aé…", "aéb"]);
-        assert_eq!(
-            ["éabé", "éabcé", "éa1234cé"].map(|text| abridge(text.into(), 4)),
-            ["éabé", "éa…cé", "éa…cé"]
-        );
     }
 
     #[test]

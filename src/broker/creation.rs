@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 use super::Broker;
 use crate::error::{Error, Result};
 use crate::precompiled::Precompiled;
-use crate::queue::check_name;
+use crate::queue::{check_existing_name, check_name};
 
 pub(super) const CREATE: &str = "create queue";
 
@@ -113,6 +113,7 @@ impl Broker {
     /// `Unsupported` for what another program may still read: its stream on NATS or Redis, or a Kafka topic in which another
     /// group has unread records. Otherwise, the error of the broker.
     pub async fn delete_queue(&self, queue: &str) -> Result<()> {
+        check_existing_name("delete queue", queue)?;
         self.call("delete queue", |backend| backend.delete_queue(queue)).await
     }
 

@@ -175,11 +175,12 @@ async fn an_error_shortens_a_name_of_10_mb() {
         broker.publish(&name, "lamp").await.unwrap_err(),
         broker.publish_to(&name, "key", "lamp").await.unwrap_err(),
         broker.stats(&name).await.unwrap_err(),
+        broker.delete_queue(&name).await.unwrap_err(),
         broker.source(&name).await.err().unwrap(),
         broker.source_with("orders", &options).await.err().unwrap(),
     ] {
         let text = format!("{error:?}");
-        assert!(text.len() < 5_000 && text.contains("qqq…"), "{}", &text[..200]);
+        assert!(text.len() < 500 && text.contains("qqq…"), "{}", windlass::text::shorten(&text, 200));
     }
 }
 
