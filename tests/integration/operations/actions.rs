@@ -74,7 +74,7 @@ async fn a_question_shows_its_filter_and_its_messages() {
     site.program.run("messages delete orders --delayed --id twin --id other").await.expect(
         4,
         &[
-            r#"filter: delayed, and id "twin" or "other""#,
+            r#"filter: delayed, and id "other" or "twin""#,
             r#"id "twin", key "acme", due in 59m"#,
             r#"id "twin", key "acme", due in 23h 59m"#,
             "Delete 2 messages",
