@@ -13,6 +13,7 @@ mod jitter;
 mod key;
 mod latest;
 pub(crate) mod overtaking;
+mod priority;
 mod recent;
 mod requests;
 mod retention;

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use super::refusals::cannot_prioritize;
 use super::{FindCaveats, LiveFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, cannot_expire, refuse_expiration};
 use crate::queue::dead_letter_queue;
-use crate::source::{Body, SourceOptions};
+use crate::source::{Body, DeadLetter, SourceOptions};
 
 /// Takes an operation and a text, and returns an error if the broker cannot use the text.
 pub(crate) type CheckText = fn(&'static str, &str) -> Result<()>;
 
 /// The facts about a broker, as [`Backend::facts`](super::Backend::facts) returns them.
 ///
-/// [`Broker`](super::Broker) refuses each request that they rule out. So a backend never gets a delay, an expiration or an
-/// option that it has not declared here. Start with [`new`](Self::new), and set the fields that differ:
+/// [`Broker`](super::Broker) refuses each request that they rule out. So a backend never gets a delay, a priority, an
+/// expiration or an option that it has not declared here. Start with [`new`](Self::new), and set the fields that differ:
 ///
 /// ```
 /// use windlass::broker::BrokerFacts;
@@ -29,6 +30,10 @@ pub struct BrokerFacts {
     pub system: &'static str,
     /// True if the backend obeys [`Publish::delay`](super::Publish::delay). Default: false.
     pub has_delays: bool,
+    /// True if the backend obeys [`Message::priority`], or refuses it for a queue that would not. Default: false.
+    ///
+    /// A backend without priorities still gets the header on a moved message or a dead letter, which must not get stuck.
+    pub has_priorities: bool,
     /// The longest [expiration](Message::with_expiration) of a message. Default: `None`, so that no message can have one.
     pub max_expiration: Option<Duration>,
     /// The waiting messages that an operator can list. Default: [`LiveFacts::NONE`].
@@ -74,6 +79,7 @@ impl BrokerFacts {
         Self {
             system,
             has_delays: false,
+            has_priorities: false,
             max_expiration: None,
             live: LiveFacts::NONE,
             has_dead_letter_queues: false,
@@ -95,9 +101,10 @@ impl BrokerFacts {
         }
     }
 
-    /// Checks the size and the expiration of a message. The error names its destination, which is a `kind` such as `queue`.
+    /// Checks the size and the properties of a message. The error names its destination, which is a `kind` such as `queue`.
     pub(super) fn check_message(&self, message: &Message, kind: &'static str, name: &str) -> Result<()> {
         (self.check_size)(message)
+            .and_then(|()| self.check_priority(message))
             .and_then(|()| self.check_expiration(message))
             .map_err(|error| error.with_context(kind, name))
     }
@@ -114,6 +121,19 @@ impl BrokerFacts {
         self.check_message(message, "queue", queue)?;
         refuse_expiration(OPERATION, message, "a delayed message cannot have an expiration")
             .map_err(|error| error.with_context("queue", queue))
+    }
+
+    /// Refuses a priority that the broker would ignore. Nobody could remove that of a copy or a dead letter.
+    fn check_priority(&self, message: &Message) -> Result<()> {
+        if message.is_copy() || DeadLetter::of(message).is_some() {
+            return Ok(());
+        }
+        message.check_priority_header()?;
+        if self.has_priorities || message.priority_in_queue() == 0 {
+            Ok(())
+        } else {
+            Err(cannot_prioritize())
+        }
     }
 
     /// Refuses an expiration that the broker would ignore or reject.

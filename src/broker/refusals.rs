@@ -42,6 +42,12 @@ pub(crate) fn cannot_deduplicate() -> Error {
     refusal("publish once", fix)
 }
 
+pub(crate) fn cannot_prioritize() -> Error {
+    let fix = "this broker does not support priorities; publish urgent messages to a separate queue with its own \
+               consumer, or use PostgreSQL, SQLite, RabbitMQ or BullMQ";
+    refusal("publish", fix)
+}
+
 pub(crate) fn cannot_key(queue: &str) -> Error {
     let fix = "this broker does not support keyed queues; use `ordered_by` in a single process, or a broker such \
                as PostgreSQL (see `docs/ordering.md`)";

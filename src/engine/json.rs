@@ -43,6 +43,12 @@ pub fn write(message: &Message) -> Result<Option<String>> {
         ("content_encoding", message.content_encoding()),
         ("correlation_id", message.correlation_id()),
     ];
+    // A message from RabbitMQ has its priority as a property.
+    if let Some(priority) = message.priority().filter(|priority| *priority > 0)
+        && message.headers().get(Message::PRIORITY).is_none()
+    {
+        return write(&message.clone().with_priority(priority));
+    }
     if message.headers().is_empty() && texts.map(|(_, text)| text) == [Some(JSON), None, None] {
         return Ok(Some(ONLY_JSON.to_owned()));
     }

@@ -8,7 +8,7 @@ use super::overtaking::Placement;
 use super::{Message, Route};
 
 /// Further AMQP properties of a [`Message`]. Received messages have them as [`metadata`](Message::metadata). To publish
-/// them, add them with [`with_metadata`](Message::with_metadata), which replaces a priority and a `reply_to` from before.
+/// them, add them with [`with_metadata`](Message::with_metadata), which replaces a `reply_to` from before.
 ///
 /// ```
 /// # #[cfg(feature = "rabbitmq")] {
@@ -93,27 +93,11 @@ impl Message {
         self.metadata::<Properties>()?.reply_to.as_deref().filter(|address| !address.is_empty())
     }
 
-    /// Returns the priority on RabbitMQ, if the publisher has set one.
-    pub fn priority(&self) -> Option<u8> {
-        self.metadata::<Properties>()?.priority
-    }
-
     /// Names a queue for the reply, on RabbitMQ. To wait for the reply, call [`request`](crate::Broker::request) instead.
     #[must_use]
     pub fn with_reply_to(self, queue: impl Into<String>) -> Self {
-        self.edit_properties(|properties| properties.with_reply_to(queue))
-    }
-
-    /// Sets the [priority on RabbitMQ](crate::guide::brokers::rabbitmq#priorities). Higher numbers come first. Other brokers
-    /// ignore it.
-    #[must_use]
-    pub fn with_priority(self, priority: u8) -> Self {
-        self.edit_properties(|properties| properties.with_priority(priority))
-    }
-
-    fn edit_properties(self, change: impl FnOnce(Properties) -> Properties) -> Self {
         let properties = self.metadata::<Properties>().cloned().unwrap_or_default();
-        self.with_metadata(change(properties))
+        self.with_metadata(properties.with_reply_to(queue))
     }
 }
 

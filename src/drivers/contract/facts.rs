@@ -120,6 +120,7 @@ impl BrokerKind {
             has_groups: true,
             has_native_dead_letters: true,
             has_body: |_| true,
+            has_priorities: true,
             has_requests: true,
             has_consumer_tags: true,
             max_expiration: Some(amqp::MAX_EXPIRATION),
@@ -141,6 +142,7 @@ impl BrokerKind {
         keying: Keying::OtherProtocol,
         ..Self::new(BrokerFacts {
             has_delays: false,
+            has_priorities: true,
             has_native_dead_letters: true,
             check_window: |_, _| Err(cannot_deduplicate()),
             check_size: |message| {
@@ -210,6 +212,7 @@ impl BrokerKind {
                 let fix = "send a smaller message, because PostgreSQL cannot be configured to allow more";
                 check_size("publish", message.body().len(), 1 << 30, fix)
             },
+            has_priorities: true,
             ..usual("postgresql", live::TABLES)
         })
     };
@@ -221,6 +224,7 @@ impl BrokerKind {
                 // A row has at most 1,000,000,000 bytes, and needs room for the headers of a dead letter.
                 check_size("publish", message.size(), 999_000_000, fix)
             },
+            has_priorities: true,
             ..usual("sqlite", live::TABLES)
         },
         feature: "sqlite",
@@ -249,6 +253,7 @@ impl BrokerKind {
             // Failed jobs stay in their queue, so a program can neither choose their place nor publish to it.
             has_dead_letter_queues: false,
             check_name: bullmq::check_name,
+            has_priorities: true,
             ..usual("bullmq", live::BULLMQ)
         })
     };

@@ -1,0 +1,68 @@
+//! The priority of a message.
+
+use super::amqp::Properties;
+use super::{HeaderValue, Message};
+use crate::error::{Error, ErrorKind, Result};
+
+impl Message {
+    pub(crate) const PRIORITY: &str = "windlass-priority";
+
+    /// Sets the [priority](crate::guide::publishing#priorities). Higher numbers are delivered first, and equal ones in
+    /// the order of their publishes.
+    ///
+    /// A message without a priority counts as 0, except in a quorum queue from RabbitMQ 4.0 on, where it counts as 4. So
+    /// give urgent messages 5 or more, and the program works on each broker that has priorities.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// # let broker = windlass::open("memory:").await?;
+    /// # broker.create_queue("mails").await?;
+    /// use windlass::Message;
+    ///
+    /// broker.publish("mails", "newsletter").await?;
+    /// broker.publish("mails", Message::new("password reset").with_priority(9)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The priority is stored in the header `windlass-priority`, and on RabbitMQ in the property `priority`. Publishing
+    /// one above 0 fails with `Unsupported` if the broker or the queue would ignore it.
+    #[must_use]
+    pub fn with_priority(self, priority: u8) -> Self {
+        self.with_header(Self::PRIORITY, i64::from(priority))
+    }
+
+    /// Returns the [priority](Self::with_priority), if the publisher has set one.
+    pub fn priority(&self) -> Option<u8> {
+        match self.headers().get(Self::PRIORITY) {
+            Some(header) => read(header),
+            None => self.metadata::<Properties>()?.priority,
+        }
+    }
+
+    /// Returns the priority by which a queue sorts this message. In an outbox, it is meant for the destination.
+    ///
+    /// The schemas of PostgreSQL and SQLite have the same rule, because any program can publish.
+    pub(crate) fn priority_in_queue(&self) -> u8 {
+        self.priority().filter(|_| self.first_header(Self::DESTINATIONS).is_none()).unwrap_or(0)
+    }
+
+    /// Refuses a priority header that was set to anything but a priority.
+    pub(crate) fn check_priority_header(&self) -> Result<()> {
+        if self.headers().get(Self::PRIORITY).is_none_or(|header| read(header).is_some()) {
+            return Ok(());
+        }
+        let text =
+            format!("the header `{}` is not a priority; use a whole number from 0 to 255", Self::PRIORITY);
+        Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
+    }
+}
+
+/// The CLI and SQL can write a header as text.
+fn read(header: &HeaderValue) -> Option<u8> {
+    match header {
+        HeaderValue::Text(text) => text.parse().ok(),
+        number => number.as_i64()?.try_into().ok(),
+    }
+}
