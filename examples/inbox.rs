@@ -15,6 +15,7 @@ use windlass::handler::WithState;
 use windlass::inbox::Inbox;
 use windlass::memory::MemoryBroker;
 use windlass::outbox::{self, Outbox};
+use windlass::transaction::PublishExt;
 use windlass::{Context, Queue, QueueConsumer};
 
 const ORDERS: Queue<String> = Queue::new("orders");
@@ -31,7 +32,7 @@ async fn ship(client: Arc<Mutex<Client>>, item: String, context: Context) -> any
         return Ok(());
     }
     transaction.execute("INSERT INTO orders (item) VALUES ($1)", &[&item]).await?;
-    transaction.execute(Outbox::POSTGRES, &[&row.queue(), &row.body(), &row.id(), &row.properties()]).await?;
+    transaction.publish(row).await?;
     Ok(transaction.commit().await?)
 }
 

@@ -25,6 +25,8 @@ mod migration;
 pub(crate) mod refusals;
 mod request;
 mod scan;
+#[cfg(feature = "schedule")]
+pub(crate) mod schedules;
 mod sources;
 mod survey;
 
@@ -55,7 +57,7 @@ pub(crate) use live::{Change, Emptying, Hold, Key, RetryPlace};
 pub use live::{LiveFacts, Part};
 pub use migration::Migration;
 pub use once::{Once, Published};
-pub use request::{Binding, Publish, PublishOnce, Routed, View};
+pub use request::{Binding, Publish, PublishOnce, RegisterSchedule, Registration, Routed, View};
 pub(crate) use scan::Reach;
 pub use scan::Visitor;
 pub use shared_limit::{Grant, Pause, Reservation, Schedule, SharedLimit};
@@ -101,6 +103,8 @@ struct Open<B: ?Sized> {
     virtual_host: OnceLock<String>,
     /// The caveats that this connection has logged.
     logged_caveats: Mutex<HashSet<String>>,
+    #[cfg(feature = "schedule")]
+    schedules: schedules::Running,
     facts: BrokerFacts,
     backend: B,
 }
@@ -117,6 +121,8 @@ impl Broker {
                 location: OnceLock::new(),
                 virtual_host: OnceLock::new(),
                 logged_caveats: Mutex::default(),
+                #[cfg(feature = "schedule")]
+                schedules: schedules::Running::default(),
                 facts: backend.facts(),
                 backend,
             }),

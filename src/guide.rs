@@ -12,7 +12,8 @@
         feature = "conformance",
         feature = "crash-test",
         feature = "kafka",
-        feature = "metrics"
+        feature = "metrics",
+        feature = "schedule"
     )),
     allow(rustdoc::broken_intra_doc_links)
 )]
@@ -52,6 +53,7 @@ page!(producers);
 page!(production);
 page!(publishing);
 page!(replicas);
+page!(schedules);
 page!(shutdown);
 page!(testing);
 page!(topologies);
@@ -103,6 +105,7 @@ pub mod examples {
     example!(dead_letters, "dead_letters.rs");
     example!(exactly_once, "exactly_once.rs");
     example!(inbox, "inbox.rs");
+    example!(jobs, "jobs.rs");
     example!(monitoring, "monitoring/main.rs");
     example!(on_result, "on_result.rs");
     example!(orders, "orders.rs");

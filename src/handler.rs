@@ -14,6 +14,7 @@ mod guard;
 mod inner;
 mod name;
 mod policies;
+pub(crate) mod route_policy;
 pub(crate) mod routes;
 mod state;
 #[cfg(feature = "tower")]

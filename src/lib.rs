@@ -64,6 +64,7 @@
 //! | declare exchanges, queues and bindings on RabbitMQ | [`topology`] |
 //! | encode typed payloads | [`queue`], [`codec`] |
 //! | handle messages | [`consumer`], [`handler`], [`router`], [`backoff`] |
+//! | publish on a schedule, or in your own transaction | [`schedule`], [`transaction`] |
 //! | write your own loop | [`deliveries`], [`source`] |
 //! | make each effect happen once | [`inbox`], [`outbox`] |
 //! | test without a server | [`memory`], [`clock`], [`crash_test`] |
@@ -81,6 +82,8 @@
 //! | `protobuf` | no | Protobuf payloads, with prost: `codec::Protobuf` |
 //! | `confluent-avro`, `confluent-json`, `confluent-protobuf` | no | payloads whose schemas are in Confluent's Schema Registry: `codec::SchemaRegistry` |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
+//! | `schedule` | no | cron and interval schedules: `Schedule` |
+//! | `sqlx` | no | publishing in a [transaction] of sqlx 0.9 |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
 //! | `metrics` | no | consumer metrics: `metrics::recorder` |
 //! | `opentelemetry` | no | OpenTelemetry trace contexts in message headers: `trace_context_layer!` |
@@ -104,6 +107,7 @@
 #![cfg_attr(not(feature = "postgres"), doc = " [`postgres`]: #features")]
 #![cfg_attr(not(feature = "rabbitmq"), doc = " [`rabbitmq`]: #features")]
 #![cfg_attr(not(feature = "redis"), doc = " [`redis`]: #features")]
+#![cfg_attr(not(feature = "schedule"), doc = " [`schedule`]: #features")]
 #![cfg_attr(not(feature = "sqlite"), doc = " [`sqlite`]: #features")]
 #![cfg_attr(not(feature = "sqs"), doc = " [`sqs`]: #features")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -145,10 +149,14 @@ mod precompiled;
 pub mod queue;
 #[cfg(feature = "json")]
 pub mod router;
+#[cfg(feature = "schedule")]
+pub mod schedule;
 pub mod source;
 #[doc(hidden)]
 pub mod text;
 pub mod topology;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+pub mod transaction;
 mod warnings;
 
 #[doc(inline)]
@@ -196,6 +204,9 @@ pub use queue::{Queue, Topic};
 #[cfg(feature = "json")]
 #[doc(inline)]
 pub use router::Router;
+#[cfg(feature = "schedule")]
+#[doc(inline)]
+pub use schedule::Schedule;
 #[doc(inline)]
 pub use source::MessageSource;
 

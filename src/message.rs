@@ -19,6 +19,7 @@ mod requests;
 mod retention;
 mod returns;
 mod route;
+mod tick;
 pub(crate) mod trace;
 mod waiting;
 

@@ -7,14 +7,14 @@
 //! # #[cfg(feature = "postgres")]
 //! # mod example {
 //! use windlass::outbox::{self, Outbox};
+//! use windlass::transaction::PublishExt;
 //!
 //! const OUTBOX: Outbox = Outbox::new("outbox");
 //!
 //! async fn order(database: &mut tokio_postgres::Client, item: &str) -> anyhow::Result<()> {
-//!     let row = OUTBOX.row("parcels", item)?;
 //!     let transaction = database.transaction().await?;
 //!     transaction.execute("INSERT INTO orders VALUES ($1)", &[&item]).await?;
-//!     transaction.execute(Outbox::POSTGRES, &[&row.queue(), &row.body(), &row.id(), &row.properties()]).await?;
+//!     transaction.publish(OUTBOX.row("parcels", item)?).await?;
 //!     Ok(transaction.commit().await?)
 //! }
 //!
@@ -76,10 +76,14 @@ use std::borrow::Cow;
 pub use destination::Destination;
 pub use relay::{Relay, relay};
 
+#[doc(no_inline)]
+pub use crate::transaction::Row;
+
+pub(crate) use destination::note_group;
+
 use crate::codec::Codec;
-use crate::engine::json;
 use crate::error::Result;
-use crate::message::{Message, refuse_expiration};
+use crate::message::Message;
 use crate::queue::Queue;
 
 /// Prepares messages for the queue from which a [`relay`] publishes them. The [module](self) has an example.
@@ -89,10 +93,11 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// The statement that stores a [`Row`] on PostgreSQL. It fails if the queue of the outbox does not exist.
+    /// The statement that stores a [`Row`] on PostgreSQL, for a client without [`publish`](crate::transaction). It takes the
+    /// queue, the body, the id and the properties of the row, and fails if that queue does not exist.
     pub const POSTGRES: &str = "SELECT windlass.publish($1, $2, $3, $4)";
 
-    /// The statement that stores a [`Row`] on SQLite. It fails if the queue of the outbox does not exist.
+    /// Like [`POSTGRES`](Self::POSTGRES), for SQLite.
     pub const SQLITE: &str =
         "INSERT INTO windlass_publish (queue, body, id, properties) VALUES (?1, ?2, ?3, ?4)";
 
@@ -114,14 +119,12 @@ impl Outbox {
 
     /// Returns the values that store a message for a destination. A string names a queue.
     ///
-    /// The message keeps its id, and so does a clone of it. An inbox takes two messages with one id for duplicates, so create a
-    /// new message for each body. In a handler, pass it through [`Context::carry`](crate::Context::carry), which adds the
-    /// correlation id of its cause.
+    /// In a handler, pass the message through [`Context::carry`](crate::Context::carry), which adds the correlation id of
+    /// its cause. Its priority is for the destination, and does not change its place in the outbox.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the name of the destination is empty, or if a header is not a finite number. `Unsupported` for the
-    /// `JobOptions` of BullMQ, and for an [expiration](Message::with_expiration).
+    /// `Invalid` if the name of the destination is empty, and the errors of [`Row::new`].
     pub fn row(&self, destination: impl Into<Destination>, message: impl Into<Message>) -> Result<Row> {
         self.create_row(destination.into(), message.into())
     }
@@ -136,66 +139,8 @@ impl Outbox {
     }
 
     fn create_row(&self, destination: Destination, message: Message) -> Result<Row> {
-        refuse_expiration("outbox", &message, "an outbox cannot store an expiration")?;
-        #[cfg(feature = "bullmq")]
-        if message.metadata::<crate::bullmq::JobOptions>().is_some() {
-            let text =
-                "an outbox cannot store `JobOptions`; remove them, and set a `retry_policy` on the consumer";
-            return Err(
-                crate::error::Error::new(crate::error::ErrorKind::Unsupported, "outbox").with_message(text)
-            );
-        }
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
         let message = amqp::store(message);
-        let message = destination.write_to(message.as_sent().traced())?;
-        // The destination is a header, so there are always properties.
-        let properties = json::write(&message)?.unwrap_or_default();
-        Ok(Row { queue: self.name.clone(), message, properties })
-    }
-}
-
-/// The four arguments of [`Outbox::POSTGRES`] and [`Outbox::SQLITE`]: the queue, the body, the id and the properties.
-#[derive(Clone)]
-#[must_use = "only a stored row is published"]
-pub struct Row {
-    queue: Cow<'static, str>,
-    message: Message,
-    properties: String,
-}
-
-impl Row {
-    /// Returns the name of the outbox.
-    pub fn queue(&self) -> &str {
-        &self.queue
-    }
-
-    /// Returns the body.
-    pub fn body(&self) -> &[u8] {
-        self.message.body()
-    }
-
-    /// Returns the id, with which the relay publishes the message.
-    pub fn id(&self) -> &str {
-        self.message.id()
-    }
-
-    /// Returns the destination, the headers and the other properties, as JSON.
-    pub fn properties(&self) -> &str {
-        &self.properties
-    }
-
-    /// Returns the message that the statement stores. A fake database can publish it to an outbox in memory.
-    pub fn message(&self) -> &Message {
-        &self.message
-    }
-}
-
-/// Leaves out the properties, because they have the values of the headers.
-impl std::fmt::Debug for Row {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Row")
-            .field("queue", &self.queue)
-            .field("message", &self.message)
-            .finish_non_exhaustive()
+        Row::new(&self.name, destination.write_to(message)?)
     }
 }

@@ -54,6 +54,7 @@
 mod cloud_events;
 mod envelope;
 mod kinds;
+mod policy;
 #[cfg(feature = "confluent-avro")]
 mod record_name;
 mod route;
@@ -65,11 +66,13 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 pub use crate::handler::routes::Undecoded;
+pub use policy::Route;
 pub use route::IntoHandler;
 
 use self::envelope::Envelope;
 use self::kinds::Reading;
-use self::route::{Call, Route};
+use self::policy::WithPolicy;
+use self::route::{Call, Decoding};
 use self::rule::{Choice, Rule};
 use crate::codec::{Codec, refuse_spring_batch};
 use crate::handler::routes::Routes;
@@ -83,8 +86,9 @@ use crate::queue::Queue;
 /// `S` is the [state](Self::with_state). `O` is the output, which all routes have in common. If it is a
 /// [`Forward`](crate::handler::Forward), wrap the router in [`Forward::with`](crate::handler::Forward::with).
 ///
-/// A route can have its own [policies](crate::handler::WithPolicies). While its circuit breaker is open, its messages wait
-/// in the broker, and the other routes go on.
+/// A [`Route`] gives one kind its own retry policy and timeout. A route can also have further
+/// [policies](crate::handler::WithPolicies). While its circuit breaker is open, its messages wait in the broker, and the other
+/// routes go on.
 #[must_use]
 pub struct Router<S = (), O = ()> {
     state: S,
@@ -167,7 +171,7 @@ impl<O> Router<(), O> {
     }
 }
 
-impl<S, O> Router<S, O> {
+impl<S, O: Send + 'static> Router<S, O> {
     /// Sets the state for the routes that follow. A function that has it as its first argument gets a clone with each call.
     pub fn with_state<State: Clone>(self, state: State) -> Router<State, O> {
         let Self { rule, lookup, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
@@ -259,19 +263,22 @@ impl<S, O> Router<S, O> {
         handler: impl IntoHandler<S, T, O, M>,
     ) -> Self {
         let routes = Arc::make_mut(&mut self.routes);
+        let policy = handler.policy().map(Arc::new);
         let handler = handler.into_handler(&self.state);
-        if let Some(text) = handler.routes().and_then(|nested| nested.missing_kind.clone()) {
-            routes.missing_kind = Some(text);
+        routes.policies.extend(policy.clone());
+        if let Some(nested) = handler.routes() {
+            routes.policies.extend(nested.policies.iter().cloned());
+            routes.missing_kind = nested.missing_kind.clone().or(routes.missing_kind.take());
         }
+        match &kind {
+            Some(kind) => routes.add(kind.as_str().into(), handler.handler_name()),
+            None => routes.set_fallback(handler.handler_name()),
+        }
+        let call: Box<dyn Call<O>> = Box::new(Decoding { decoder, handler });
+        let call = policy.into_iter().fold(call, |call, policy| Box::new(WithPolicy(call, policy)));
         match kind {
-            Some(kind) => {
-                routes.add(kind.into(), handler.handler_name());
-                self.calls.push(Box::new(Route { decoder, handler }));
-            }
-            None => {
-                routes.set_fallback(handler.handler_name());
-                self.fallback = Some(Box::new(Route { decoder, handler }));
-            }
+            Some(_) => self.calls.push(call),
+            None => self.fallback = Some(call),
         }
         self
     }

@@ -5,7 +5,7 @@ use sqlx::{PgPool, SqlitePool};
 use windlass::Context;
 use windlass::handler::WithState;
 use windlass::inbox::Inbox;
-use windlass::outbox::Outbox;
+use windlass::transaction::PublishExt;
 
 async fn ship_on_postgres(pool: PgPool, item: String, context: Context) -> anyhow::Result<()> {
     let (key, row) = (INBOX.key(&context)?, OUTBOX.row_for(&PARCELS, &item)?);
@@ -14,13 +14,7 @@ async fn ship_on_postgres(pool: PgPool, item: String, context: Context) -> anyho
         return Ok(()); // a duplicate
     }
     sqlx::query("INSERT INTO orders (item) VALUES ($1)").bind(item).execute(&mut *transaction).await?;
-    sqlx::query(Outbox::POSTGRES)
-        .bind(row.queue())
-        .bind(row.body())
-        .bind(row.id())
-        .bind(row.properties())
-        .execute(&mut *transaction)
-        .await?;
+    transaction.publish(row).await?;
     Ok(transaction.commit().await?)
 }
 
@@ -31,13 +25,7 @@ async fn ship_on_sqlite(pool: SqlitePool, item: String, context: Context) -> any
         return Ok(()); // a duplicate
     }
     sqlx::query("INSERT INTO orders (item) VALUES (?1)").bind(item).execute(&mut *transaction).await?;
-    sqlx::query(Outbox::SQLITE)
-        .bind(row.queue())
-        .bind(row.body())
-        .bind(row.id())
-        .bind(row.properties())
-        .execute(&mut *transaction)
-        .await?;
+    transaction.publish(row).await?;
     Ok(transaction.commit().await?)
 }
 

@@ -8,11 +8,11 @@ use futures::future::{BoxFuture, ready};
 
 use super::refusals::{
     cannot_convert, cannot_declare, cannot_deduplicate, cannot_key, cannot_limit, cannot_list,
-    cannot_request, cannot_route, unsupported,
+    cannot_request, cannot_route, cannot_schedule, unsupported,
 };
 use super::{
     Binding, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish, PublishOnce,
-    Published, Reservation, Routed, Survey, View, Visitor,
+    Published, RegisterSchedule, Registration, Reservation, Routed, Survey, View, Visitor,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -159,6 +159,15 @@ pub trait Backend: Send + Sync + 'static {
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
         let _ = request;
         fail(cannot_deduplicate())
+    }
+
+    /// Stores the time of a schedule's start, unless its key has one. Returns `Unroutable` if the queue does not exist.
+    ///
+    /// A schedule publishes with [`publish_once`](Self::publish_once). A broker that cannot store the time returns that
+    /// of the request, and then runs no missed tick.
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        let _ = request;
+        fail(cannot_schedule())
     }
 
     /// Publishes to an exchange. Returns `Unroutable` if no queue is bound for the key.

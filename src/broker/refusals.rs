@@ -42,6 +42,12 @@ pub(crate) fn cannot_deduplicate() -> Error {
     refusal("publish once", fix)
 }
 
+pub(crate) fn cannot_schedule() -> Error {
+    let fix = "this queue does not support deduplication, so each replica would publish each tick; run the schedule \
+               on an outbox in PostgreSQL or SQLite, and relay its messages here (see `docs/schedules.md`)";
+    refusal("start schedule", fix)
+}
+
 pub(crate) fn cannot_prioritize() -> Error {
     let fix = "this broker does not support priorities; publish urgent messages to a separate queue with its own \
                consumer, or use PostgreSQL, SQLite, RabbitMQ or BullMQ";

@@ -1,6 +1,6 @@
 //! The arguments of the methods of a [`Backend`](super::Backend).
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::Once;
 use crate::message::Message;
@@ -38,6 +38,35 @@ pub struct PublishOnce<'a> {
     pub message: Message,
     /// A valid key and window. It has a delay only if the broker [has delays](super::BrokerFacts::has_delays).
     pub once: &'a Once,
+}
+
+/// The start of a schedule in one process.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct RegisterSchedule<'a> {
+    /// The name of the queue to which the schedule publishes.
+    pub queue: &'a str,
+    /// The same for all processes that run this schedule. It has only ASCII letters, digits and dashes.
+    pub key: &'a str,
+    /// The time of this start, in whole milliseconds.
+    pub now: SystemTime,
+}
+
+/// The reply to a [`RegisterSchedule`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Registration {
+    /// The time of the first start of the schedule, in any process. Only later ticks count as missed.
+    pub since: SystemTime,
+    /// The only deduplication window that the queue accepts. Default: `None`, so that it accepts any.
+    pub fixed_window: Option<Duration>,
+}
+
+impl Registration {
+    /// Creates the reply for a schedule that was first started at this time.
+    pub fn new(since: SystemTime) -> Self {
+        Self { since, fixed_window: None }
+    }
 }
 
 /// A new message for an exchange.

@@ -201,7 +201,8 @@ impl<'a> Announcer<'a> {
         let queue = &*self.control.queue;
         let logged = self.long_call;
         let calls = self.control.calls();
-        for call in calls.iter().filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
+        let unlimited = calls.iter().filter(|call| call.timeout.is_none());
+        for call in unlimited.filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
             limited_warn!(
                 self.long_calls, now, target: module_path!(), queue,
                 "{}; to cancel handler calls that hang, set a `timeout`", Escaped(call.describe(now))

@@ -69,7 +69,7 @@ impl Caller {
             }
             in_flight.verdict = match ended.map(|ended| ended.result) {
                 Some(result) if !self.is_cut_short(&result) => {
-                    self.decide(in_flight, result, &mut first_failed)
+                    self.decide(in_flight, result, &first, &mut first_failed)
                 }
                 _ => Verdict::interrupted(Outcome::Interrupted),
             };
@@ -105,8 +105,9 @@ impl Caller {
         };
         let mut failures = Vec::new();
         let call = self.handler.call(contexts, &mut failures);
-        let result =
-            guarded(|| call.map(Ok), rules.call_timeout, &**clock, || first.token(shutdown).cancel()).await;
+        let has_own_timeout = || first.route_timeout().is_some();
+        let cancel = || first.token(shutdown).cancel();
+        let result = guarded(|| call.map(Ok), rules.call_timeout, &**clock, has_own_timeout, cancel).await;
         spread(result, count - failures.len(), results);
         for (place, error) in failures {
             results.insert(place, Ended { result: Err(error), is_handled: false });
@@ -134,17 +135,21 @@ impl Caller {
         &self,
         in_flight: &InFlight,
         result: Result<Output, HandlerError>,
+        call: &Record,
         first_failed: &mut Option<Message>,
     ) -> Verdict {
         // A router ignores some kinds without a call.
         let is_ignored = result.is_ok() && !in_flight.call.is_made;
         let outcome = if is_ignored { Outcome::NotCalled } else { Outcome::of(&result) };
         let chosen = self.choose(result, &in_flight.message);
-        if matches!(chosen, Settlement::Nack(_)) {
-            first_failed.get_or_insert_with(|| in_flight.message.clone());
+        if matches!(chosen, Settlement::Ack) {
+            return Verdict::new(outcome, chosen);
         }
-        let retries = Some(&self.control.retry_policy);
-        self.control.decide(in_flight, outcome, chosen, retries, first_failed.as_ref())
+        let first_failed = first_failed.get_or_insert_with(|| in_flight.message.clone());
+        let route = call.route_policy();
+        let retries =
+            route.as_ref().and_then(|route| route.retries.as_ref()).unwrap_or(&self.control.retry_policy);
+        self.control.decide(in_flight, outcome, chosen, Some(retries), Some(first_failed))
     }
 
     /// Asks `on_result`, or the default mapping, for the settlement of a result.

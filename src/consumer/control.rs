@@ -177,7 +177,7 @@ impl Control {
             worker_tasks: FxHashSet::default(),
             stats: Stats::default(),
             report: None,
-            stalls: StallDetector::new(rules.call_timeout, clock.now()),
+            stalls: StallDetector::new(clock.now()),
             suspect_queue: None,
             failure: None,
             has_stopped_when_idle: false,
@@ -380,7 +380,7 @@ impl Control {
 
     /// Returns the calls that run, oldest first.
     pub(super) fn calls(&self) -> Vec<RunningCall> {
-        self.read(|state| state.running.calls(|route| self.handler_name(route)))
+        self.read(|state| state.running.calls(self.rules.call_timeout, |route| self.handler_name(route)))
     }
 
     pub(super) fn progress(&self) -> Progress {

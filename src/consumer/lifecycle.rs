@@ -153,8 +153,7 @@ fn settlement_without_call(
 /// Returns true if the call for an earlier delivery is within its `timeout`, and the broker would not drop the message soon.
 #[cold]
 fn awaits_healthy_call(control: &Control, in_flight: &InFlight, state: &State, now: Instant) -> bool {
-    let call = state.running.awaited_since(in_flight.id).zip(control.rules.call_timeout);
-    call.is_some_and(|(since, timeout)| now < after(since, timeout))
+    state.running.awaited_until(in_flight.id, control.rules.call_timeout).is_some_and(|end| now < end)
         && !control.rules.nears_delivery_limit(in_flight)
 }
 

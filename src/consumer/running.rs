@@ -2,12 +2,13 @@
 
 use std::collections::hash_map;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 use slab::Slab;
 
 use super::in_flight::InFlight;
+use crate::clock::after;
 use crate::handler::Record;
 use crate::message::Message;
 use crate::source::{DeliveryId, Keeper, Loss};
@@ -44,6 +45,8 @@ pub(super) struct LostMessage {
 
 pub(super) struct RunningCall {
     pub(super) since: Instant,
+    /// The timeout of its route, or else of the consumer.
+    pub(super) timeout: Option<Duration>,
     pub(super) handler: Arc<str>,
     /// The first message of the call.
     pub(super) message: Message,
@@ -52,6 +55,20 @@ pub(super) struct RunningCall {
 impl RunningCall {
     pub(super) fn name(&self) -> String {
         format!("the handler `{}` with the message {:?}", self.handler, self.message.id())
+    }
+
+    /// Returns the time from which the call counts as hanging. Within its timeout, it is no stall.
+    pub(super) fn due(&self) -> Instant {
+        after(self.since, self.timeout.unwrap_or_default())
+    }
+
+    /// Describes a call that hangs, with the fix.
+    pub(super) fn advise(&self, now: Instant) -> String {
+        let advice = match self.timeout {
+            None => "set a `timeout` to cancel calls that hang",
+            Some(_) => "`timeout` cannot cancel blocking code, so move such code into `spawn_blocking`",
+        };
+        format!("{}; {advice}", self.describe(now))
     }
 
     pub(super) fn describe(&self, now: Instant) -> String {
@@ -91,10 +108,15 @@ impl Running {
     }
 
     /// Returns the calls, oldest first.
-    pub(super) fn calls(&self, handler: impl Fn(usize) -> Arc<str>) -> Vec<RunningCall> {
+    pub(super) fn calls(
+        &self,
+        timeout: Option<Duration>,
+        handler: impl Fn(usize) -> Arc<str>,
+    ) -> Vec<RunningCall> {
         let firsts = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_first);
-        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, route, .. }| RunningCall {
+        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, route, call, .. }| RunningCall {
             since: *since,
+            timeout: call.route_timeout().or(timeout),
             handler: handler(*route),
             message: message.clone(),
         }));
@@ -121,9 +143,10 @@ impl Running {
             && self.attach_to_earlier_delivery(later, keeper)
     }
 
-    /// Returns the start of the call for which a later delivery waits.
-    pub(super) fn awaited_since(&self, later: DeliveryId) -> Option<Instant> {
-        self.entries.iter().find(|(_, entry)| entry.successor == Some(later)).map(|(_, entry)| entry.since)
+    /// Returns the time at which the call for which a later delivery waits times out. `timeout` is that of the consumer.
+    pub(super) fn awaited_until(&self, later: DeliveryId, timeout: Option<Duration>) -> Option<Instant> {
+        let (_, entry) = self.entries.iter().find(|(_, entry)| entry.successor == Some(later))?;
+        Some(after(entry.since, entry.call.route_timeout().or(timeout)?))
     }
 
     /// Makes a message the successor of its earlier delivery. Returns false if it has none.

@@ -41,6 +41,15 @@ macro_rules! setters {
 
         /// # Stopping
         impl<H, T: 'static $(, $output)?> $builder<H, T $(, $output)?> {
+            /// Keeps a [schedule](crate::Schedule) running until this consumer begins to stop. A pause does not affect it.
+            ///
+            /// Call this once for each schedule. It may publish to any queue.
+            #[cfg(feature = "schedule")]
+            pub fn schedule(mut self, schedule: $crate::schedule::ScheduleHandle) -> Self {
+                self.settings.schedules.push(Box::new(schedule));
+                self
+            }
+
             /// Stops the consumer after this long without a message, as for a cron job or an import. Default: it keeps waiting.
             ///
             /// The time counts only while the consumer has nothing to handle, and its source is healthy. The consumer also keeps

@@ -68,6 +68,8 @@ pub(super) struct Settings {
     pub(super) ordered_by: Option<KeyOf>,
     /// All calls of `max_per_key`. Only one is valid, but dropping a limit silently would be worse than an error.
     pub(super) per_key: Vec<(usize, KeyOf)>,
+    /// The handles of schedules, which stop when they are dropped.
+    pub(super) schedules: Vec<Box<dyn Send + Sync>>,
     pub(super) max_prefetch: usize,
     pub(super) max_prefetch_bytes: usize,
 }
@@ -96,6 +98,7 @@ impl Settings {
             limits_deliveries: true,
             ordered_by: None,
             per_key: Vec::new(),
+            schedules: Vec::new(),
             max_prefetch: Prefetch::DEFAULT_MAX,
             max_prefetch_bytes: Prefetch::default().bytes,
         }
@@ -141,7 +144,8 @@ impl Settings {
         self.source = adapt(self.source);
         self.breakers.extend(self.circuit_breaker.clone());
         let (circuit_breaker, on_result) = (self.circuit_breaker.take(), self.on_result.take());
-        let mut shared_limits = take(&mut self.shared_limits);
+        let (mut shared_limits, schedules) = (take(&mut self.shared_limits), take(&mut self.schedules));
+        let policies = Vec::from_iter(self.retry_policies().cloned());
         let Self { rate_limit, drain_timeout, .. } = self;
         let (control, key_of) = self.connect();
         control.update(|state, _| {
@@ -149,12 +153,26 @@ impl Settings {
             state.scheduler.rates.shared = SharedLimit::permits(&mut shared_limits);
         });
         log_start(&control);
+        policies.iter().for_each(|policy| check_retries(&*control.source, policy));
         #[cfg(feature = "crash-test")]
         let (handler, key_of) = attach_probe(&control, handler, key_of, control.rules.per_key == 1);
         let handler = clocked::attach(&control, handler);
         let caller = Caller { control: Arc::clone(&control), handler, circuit_breaker, on_result };
-        tokio::spawn(tracked(&*control.clock, supervisor::run(caller, key_of, shared_limits, drain_timeout)));
+        let supervisor = supervisor::run(caller, key_of, shared_limits, schedules, drain_timeout);
+        tokio::spawn(tracked(&*control.clock, supervisor));
         Ok(ConsumerHandle::new(control))
+    }
+
+    /// Returns the retry policy of the consumer, and those of its routes.
+    fn retry_policies(&self) -> impl Iterator<Item = &RetryPolicy> {
+        let of_routes = self.routes.iter().flat_map(|routes| &routes.policies);
+        of_routes.filter_map(|route| route.retries.as_ref()).chain([&self.retry_policy])
+    }
+
+    /// Returns the timeout of the consumer, and those of its routes.
+    fn timeouts(&self) -> impl Iterator<Item = Duration> {
+        let of_routes = self.routes.iter().flat_map(|routes| &routes.policies);
+        of_routes.filter_map(|route| route.timeout).chain(self.timeout)
     }
 
     /// Returns the number of limits for keys.
@@ -171,11 +189,11 @@ impl Settings {
     fn check(&self) -> Result<()> {
         check_concurrency(START, self.max_concurrent)?;
         self.rate_limit.iter().try_for_each(|limit| check_rate_limit(START, *limit))?;
-        let text = if self.retry_policy.has_zero_delay() {
+        let text = if self.retry_policies().any(RetryPolicy::has_zero_delay) {
             "the retry policy has a zero delay; use at least 1 ms".to_owned()
         } else if let Some(mistake) = self.routes.as_ref().and_then(|routes| routes.mistake()) {
             mistake.to_owned()
-        } else if self.timeout.is_some_and(|limit| limit.is_zero()) {
+        } else if self.timeouts().any(|limit| limit.is_zero()) {
             "`timeout` is 0, so every handler call would time out; use at least 1 ms".to_owned()
         } else if self.idle_timeout.is_some_and(|timeout| timeout.is_zero()) {
             "`stop_when_idle` is 0, so the consumer could stop before its first message; use a few seconds"
@@ -222,7 +240,7 @@ impl Settings {
                 is_loop: self.is_loop,
                 // A loop has no `timeout`, so only the broker can end its hold on a message.
                 keeps_deliveries: !self.is_loop,
-                call_timeout: self.timeout,
+                call_timeout: self.timeouts().max(),
                 counts_crashes: self.limits_deliveries,
                 is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
                 is_behind_wrapper: false,
@@ -236,7 +254,7 @@ impl Settings {
             call_timeout: self.timeout,
             // The dead letters of a dead-letter queue stay in it.
             limits_deliveries: self.limits_deliveries && !is_dead_letter_queue(self.source.queue_name()),
-            max_deliveries: MAX_DELIVERIES.max(self.retry_policy.attempts()),
+            max_deliveries: self.retry_policies().map(RetryPolicy::attempts).fold(MAX_DELIVERIES, u32::max),
         };
         if !source.is_keyed_by_single_consumer() {
             return rules;
@@ -272,7 +290,6 @@ fn log_start(control: &Control) {
             rules.concurrency * rules.batch_size
         );
     }
-    check_retries(&*control.source, &control.retry_policy);
 }
 
 /// Wraps the handler and the function for keys, if a crash test runs the consumer.

@@ -30,8 +30,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
 pub(super) struct StallDetector {
-    /// The `timeout` of the consumer. A call within it is no stall.
-    timeout: Option<Duration>,
     status: Status,
     status_since: Instant,
     is_circuit_closed: bool,
@@ -82,9 +80,8 @@ struct Setbacks {
 }
 
 impl StallDetector {
-    pub(super) fn new(timeout: Option<Duration>, now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
-            timeout,
             status: Status::Running,
             status_since: now,
             is_circuit_closed: true,
@@ -206,7 +203,7 @@ impl StallDetector {
         let key = situation.failing_key.or(in_broker)?;
         // A call from before the key's last failure belongs to another key.
         let has_other_work = situation.calls.iter().any(|call| {
-            now < self.due(call)
+            now < call.due()
                 && (call.since < key.streak.last_at || key.streak.is_outlasted_by(call.since, now))
         });
         let since = key.streak.since.max(self.failures.acked_at());
@@ -220,8 +217,8 @@ impl StallDetector {
             waits_for.or((source.are_keys_blocking && !calls.is_empty()).then_some(StallReason::KeysBusy))?;
         // One long call among short ones is no stall, so all workers are busy only since the newest call began.
         let call = if reason == StallReason::WorkersBusy { calls.last() } else { calls.first() };
-        let since = call.map_or(self.moved_at, |call| self.due(call).max(self.moved_at));
-        let usual = Obstacle::new(reason, since, calls.first().map(|call| self.describe(call, now)));
+        let since = call.map_or(self.moved_at, |call| call.due().max(self.moved_at));
+        let usual = Obstacle::new(reason, since, calls.first().map(|call| call.advise(now)));
         Some(match (reason, hindrance) {
             (StallReason::RateLimit, Some(pause @ Hindrance::Pause { since, .. })) => {
                 Obstacle { reason, since: *since, detail: pause.to_string() }
@@ -239,19 +236,6 @@ impl StallDetector {
             },
             _ => usual,
         })
-    }
-
-    /// Returns the time from which a call counts as hanging.
-    fn due(&self, call: &RunningCall) -> Instant {
-        after(call.since, self.timeout.unwrap_or_default())
-    }
-
-    fn describe(&self, call: &RunningCall, now: Instant) -> String {
-        let advice = match self.timeout {
-            None => "set a `timeout` to cancel calls that hang",
-            Some(_) => "`timeout` cannot cancel blocking code, so move such code into `spawn_blocking`",
-        };
-        format!("{}; {advice}", call.describe(now))
     }
 
     fn last_error(&self, now: Instant) -> Option<String> {

@@ -37,6 +37,7 @@ pub(super) fn run(
     caller: Caller,
     key_of: Option<KeyOf>,
     shared_limits: Vec<SharedLimit>,
+    schedules: Vec<Box<dyn Send + Sync>>,
     drain_timeout: Duration,
 ) -> impl Future<Output = ()> {
     // Outside of the task, because a runtime that ends can drop the task before its first step.
@@ -70,6 +71,7 @@ pub(super) fn run(
         if let Err(panic) = catch_async("run consumer", running).await {
             control.fail(panic);
         }
+        drop(schedules);
         drain(control, tasks, drain_timeout).await;
         drop(guard);
     }

@@ -32,6 +32,7 @@ mod recipients;
 mod registry;
 mod replicas;
 mod retention;
+mod schedules;
 mod servers;
 mod settle;
 mod startup;

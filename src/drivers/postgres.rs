@@ -31,6 +31,7 @@ mod progress;
 mod publisher;
 mod queues;
 mod registry;
+mod schedules;
 mod schema;
 mod server;
 mod session;

@@ -7,6 +7,7 @@ mod backend;
 mod keyed;
 mod limits;
 mod progress;
+mod schedules;
 // The unit tests poll, as macOS and Windows do. Those in `tests/sqlite` use inotify.
 #[cfg_attr(any(test, not(target_os = "linux")), path = "sqlite/no_bell.rs")]
 mod bell;

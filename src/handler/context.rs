@@ -136,12 +136,12 @@ impl Context {
         self.origin.group.as_deref()
     }
 
-    pub(super) fn record(&self) -> &Arc<Record> {
+    pub(crate) fn record(&self) -> &Arc<Record> {
         &self.record
     }
 
     /// Returns the same context with a separate token.
-    pub(super) fn child(&self) -> Self {
+    pub(crate) fn child(&self) -> Self {
         Self { cancellation: Some(self.token().child_token()), ..self.clone() }
     }
 

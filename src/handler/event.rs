@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::error::HandlerError;
+use super::route_policy::RoutePolicy;
 use crate::error::OneLine;
 use crate::message::Message;
 
@@ -138,6 +139,7 @@ struct Notes {
     /// The waits for policies that have ended.
     waited: Duration,
     waiting_since: Option<Instant>,
+    route_policy: Option<Arc<RoutePolicy>>,
 }
 
 impl Record {
@@ -163,6 +165,28 @@ impl Record {
         if let Some(outer) = &self.outer {
             outer.note_watched_token();
         }
+    }
+
+    /// Records the policy of the route that a router has chosen, so that the consumer follows it through any wrapper.
+    #[cfg(feature = "json")]
+    pub(crate) fn note_route_policy(&self, policy: &Arc<RoutePolicy>) {
+        let merged = match self.route_policy() {
+            Some(outer) => Arc::new(policy.within(&outer)),
+            None => Arc::clone(policy),
+        };
+        self.notes.lock().route_policy = Some(merged);
+        if let Some(outer) = &self.outer {
+            outer.note_route_policy(policy);
+        }
+    }
+
+    pub(crate) fn route_policy(&self) -> Option<Arc<RoutePolicy>> {
+        self.notes.lock().route_policy.clone()
+    }
+
+    /// Returns the timeout that replaces that of the consumer.
+    pub(crate) fn route_timeout(&self) -> Option<Duration> {
+        self.route_policy()?.timeout
     }
 
     pub(crate) fn is_token_watched(&self) -> bool {

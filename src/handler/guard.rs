@@ -9,22 +9,27 @@ use futures::FutureExt;
 use super::error::HandlerError;
 use crate::clock::{Clock, within};
 
-/// Runs a call of a handler. After `limit`, drops it and calls `cancel`.
+/// Runs a call of a handler. After `limit`, drops it and calls `cancel`, unless the limit `is_lifted` by then.
 ///
 /// `start` creates the future in its final place, because each layer around it would otherwise copy it.
 pub(crate) async fn guarded<R, F: Future<Output = Result<R, HandlerError>>>(
     start: impl FnOnce() -> F,
     limit: Option<Duration>,
     clock: &dyn Clock,
+    is_lifted: impl FnOnce() -> bool,
     cancel: impl FnOnce(),
 ) -> Result<R, HandlerError> {
     let limited = pin!(async {
-        let call = pin!(start());
+        let mut call = pin!(start());
         let Some(limit) = limit else { return call.await };
-        within(clock, limit, call).await.unwrap_or_else(|| {
-            cancel();
-            Err(HandlerError::Timeout { after: limit })
-        })
+        match within(clock, limit, call.as_mut()).await {
+            Some(result) => result,
+            None if is_lifted() => call.await,
+            None => {
+                cancel();
+                Err(HandlerError::Timeout { after: limit })
+            }
+        }
     });
     AssertUnwindSafe(limited)
         .catch_unwind()

@@ -174,7 +174,7 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(is_retry, clock)).transpose()?;
         let context = if self.timeout.is_some() { &context.child() } else { context };
         let call = || self.handler.handle_owned(payload, context.clone());
-        let result = guarded(call, self.timeout, clock, || context.token().cancel()).await;
+        let result = guarded(call, self.timeout, clock, || false, || context.token().cancel()).await;
         if let Some(admitted) = admitted {
             admitted.finish(&result);
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::guard::caught;
+use super::route_policy::RoutePolicy;
 use crate::message::Message;
 use crate::text::cut;
 
@@ -44,6 +45,8 @@ pub struct Routes {
     kinds: Vec<Arc<str>>,
     /// The name of the handler of each route from 0. That route has one if there is a fallback.
     handlers: Vec<Option<Arc<str>>>,
+    /// The policies of all routes, also of nested routers. Only for checks at the start, because each call notes its own.
+    pub(crate) policies: Vec<Arc<RoutePolicy>>,
     /// The reason why a consumer must not start.
     mistake: Option<String>,
     /// The reason for a typed queue without a kind. Unlike `mistake`, it also comes from nested routers.
@@ -65,6 +68,7 @@ impl Routes {
             numbers: FxHashMap::default(),
             kinds: Vec::new(),
             handlers: vec![None],
+            policies: Vec::new(),
             mistake: None,
             missing_kind: None,
         }

@@ -74,7 +74,6 @@ impl Destination {
     pub(super) fn write_to(self, message: Message) -> Result<Message> {
         check_name("outbox", &self.name)?;
         let message = remove_from(message);
-        let message = if message.is_grouped_by_key() { message.with_header(GROUPED, true) } else { message };
         let message = match self.kind {
             Kind::Queue => message.with_header(QUEUE, self.name),
             Kind::Topic => message.with_header(TOPIC, self.name),
@@ -86,7 +85,10 @@ impl Destination {
                 .with_header(ROUTING_KEY, routing_key)
                 .with_header(BROADCAST, true),
         };
-        Ok(self.order_key.into_iter().fold(message, |message, key| message.with_header(ORDER_KEY, key)))
+        Ok(self
+            .order_key
+            .into_iter()
+            .fold(note_group(message), |message, key| message.with_header(ORDER_KEY, key)))
     }
 
     /// Returns the destination in the headers of a stored message.
@@ -128,6 +130,12 @@ impl Destination {
             _ => error.is_about_message(),
         }
     }
+}
+
+/// Stores whether the key of a message in an outbox is also its group. Leaves any other message as it is.
+pub(crate) fn note_group(message: Message) -> Message {
+    let is_in_outbox = Message::DESTINATIONS.iter().any(|name| message.headers().get(name).is_some());
+    if is_in_outbox && message.is_grouped_by_key() { message.with_header(GROUPED, true) } else { message }
 }
 
 fn is_set(message: &Message, header: &str) -> bool {

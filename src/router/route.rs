@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 
 use super::envelope::Envelope;
 use crate::error::BoxError;
+use crate::handler::route_policy::RoutePolicy;
 use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
 
 /// The handler of a route: any [`Handler`], or an async function of the state `S`, the payload `T` and the context.
@@ -24,6 +25,11 @@ pub trait IntoHandler<S, T, O, M> {
 
     #[doc(hidden)]
     fn into_handler(self, state: &S) -> Self::Handler;
+
+    #[doc(hidden)]
+    fn policy(&self) -> Option<RoutePolicy> {
+        None
+    }
 }
 
 #[diagnostic::do_not_recommend]
@@ -60,12 +66,12 @@ pub(super) trait Call<O>: Send + Sync {
     ) -> BoxFuture<'a, Result<O, HandlerError>>;
 }
 
-pub(super) struct Route<T, H> {
+pub(super) struct Decoding<T, H> {
     pub(super) decoder: Decoder<T>,
     pub(super) handler: H,
 }
 
-impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Route<T, H> {
+impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Decoding<T, H> {
     fn call<'a>(
         &'a self,
         context: Context,

@@ -39,7 +39,7 @@ pub(crate) struct Reader {
     pub(crate) is_loop: bool,
     /// True if it keeps each delivery for as long as the program works on it, so that the broker needs no timeout.
     pub(crate) keeps_deliveries: bool,
-    /// The `timeout` of a consumer.
+    /// The longest `timeout` of a consumer and its routes.
     pub(crate) call_timeout: Option<Duration>,
     /// True if it needs the number of [crashes](super::crashes). The source may then replace a message with a copy, to count
     /// them.

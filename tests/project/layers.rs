@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 7] = [
         "warnings",
     ],
     &["broker", "source"],
-    &["consumer", "deliveries", "handler"],
+    &["consumer", "deliveries", "handler", "schedule"],
     &["engine"],
     &[
         "calls",
@@ -53,6 +53,7 @@ const LAYERS: [&[&str]; 7] = [
         "outbox",
         "overview",
         "router",
+        "transaction",
     ],
 ];
 

@@ -4,6 +4,7 @@
 
 #[cfg(feature = "cli")]
 mod cli;
+mod jobs;
 mod layers;
 mod logs;
 mod manual;

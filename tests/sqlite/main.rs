@@ -26,6 +26,7 @@ mod stored;
 mod support;
 mod topics;
 mod transactions;
+mod typed_rows;
 
 use windlass::{Broker, Error, ErrorKind, Result};
 

@@ -14,7 +14,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::handler::Forward;
 use windlass::source::Nack;
 use windlass::transfer::Transfer;
-use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer};
+use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer, Schedule};
 
 use super::wait::{receive, until, until_some};
 
@@ -39,6 +39,7 @@ macro_rules! once_tests {
                 invalid_keys_and_windows_are_refused_with_the_fix: $broker,
                 a_key_and_a_delay_give_one_job: $broker,
                 no_copy_is_a_duplicate_of_its_original: $broker,
+                a_schedule_runs_only_its_latest_missed_tick: $broker,
             ]
             $($exceptions)*
         }
@@ -309,4 +310,33 @@ pub async fn publishing_once_is_unsupported_and_points_to_the_inbox(broker: &Bro
         error.kind() == ErrorKind::Unsupported && error.to_string().contains("`windlass::inbox`"),
         "{error}"
     );
+}
+
+pub async fn a_schedule_runs_only_its_latest_missed_tick(broker: &Broker) {
+    const INTERVAL: Duration = Duration::from_millis(200);
+    let start = async |queue: &str| Schedule::every("report", INTERVAL).start(broker, queue, "{}").await;
+    let error = start(&Trial::missing(broker, "schedule").queue).await.unwrap_err();
+    assert!(error.to_string().contains("does not exist"), "{error}");
+
+    let (trial, deployed_at) = (Trial::new(broker, "schedule").await, SystemClock.wall());
+    drop(start(&trial.queue).await.unwrap());
+    let stopped_at = SystemClock.wall();
+    until("three ticks are missed", || ready(SystemClock.wall() > stopped_at + 3 * INTERVAL)).await;
+    let restarted_at = SystemClock.wall();
+    let _schedule = start(&trial.queue).await.unwrap();
+    let running_at = SystemClock.wall();
+
+    let source = broker.source(&trial.queue).await.unwrap();
+    let first = loop {
+        let delivery = receive(&source).await;
+        let tick = delivery.message.tick().unwrap();
+        source.ack(delivery.receipt).await.unwrap();
+        assert!(tick >= deployed_at - Duration::from_millis(1), "a first deploy runs no past tick");
+        if tick > stopped_at {
+            break tick;
+        }
+    };
+    assert!(first + INTERVAL >= restarted_at - Duration::from_millis(1), "earlier missed ticks do not run");
+    assert!(first <= running_at || broker.system() == "aws_sqs", "the latest missed tick runs");
+    source.close().await.unwrap();
 }

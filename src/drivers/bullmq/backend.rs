@@ -14,11 +14,12 @@ use super::queue::{Part, Queue};
 use super::{LOG, browse, publisher, scripts};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
-    Survey, View, Visitor,
+    RegisterSchedule, Registration, Survey, View, Visitor,
 };
 use crate::drivers::connecting::dialer::log_events;
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
+use crate::drivers::publishing::schedules;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::listener::Listener;
 use crate::drivers::redis_client::options as server;
@@ -134,6 +135,15 @@ impl Backend for BullBackend {
             publisher::write(&mut command, &message, delay.unwrap_or_default())?;
             let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
             self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(async move {
+            let queue = self.destination(request.queue).await?;
+            let mut command = queue.script(&scripts::REGISTER_SCHEDULE);
+            command.arg(request.key).arg(schedules::expiry(request));
+            schedules::registration(queue.run("start schedule", &command).await?)
         })
     }
 

@@ -31,6 +31,7 @@ scripts! {
     PROBE = "probe";
     PUBLISH = "base" "queue" "next_id" "publish";
     PUBLISH_ONCE = "base" "queue" "next_id" "publish_once";
+    REGISTER_SCHEDULE = "base" "register_schedule";
     SCHEDULERS = "base" "schedulers";
     SETTLE = "base" "queue" "flow" "finish" "settle";
     SETTLE_FAILED = "base" "read" "queue" "flow" "settle_failed";

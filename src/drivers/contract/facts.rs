@@ -100,6 +100,8 @@ pub(crate) struct BrokerKind {
     pub(crate) initial_window: Option<Duration>,
     /// False if `publish_once` returns `Unknown`.
     pub(crate) reports_duplicates: bool,
+    /// False if the broker has no place for the first start of a schedule, so that no missed tick runs.
+    pub(crate) remembers_schedules: bool,
 }
 
 /// Returns the facts of a broker with delays, deduplication and dead-letter queues.
@@ -263,7 +265,9 @@ impl BrokerKind {
         has_exact_attempts: false,
         lease: Some(Duration::from_secs(60)),
         check_new_name: sqs::check_new_name,
+        initial_window: Some(sqs::WINDOW),
         reports_duplicates: false,
+        remembers_schedules: false,
         returning: Returning::OVERTAKING,
         keying: Keying::Groups,
         ..Self::new(BrokerFacts {
@@ -299,6 +303,7 @@ impl BrokerKind {
             check_key: |_, _| Ok(()),
             initial_window: None,
             reports_duplicates: true,
+            remembers_schedules: true,
         }
     }
 

@@ -13,7 +13,7 @@ use super::{MemoryBroker, checks, once};
 use crate::broker::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
 use crate::broker::{
     Backend, Binding, BrokerFacts, Change, Grant, Key, ListedQueue, Pause, Publish, PublishOnce, Published,
-    QueueStats, Reservation, Routed, Schedule, Survey, View, Visitor,
+    QueueStats, RegisterSchedule, Registration, Reservation, Routed, Schedule, Survey, View, Visitor,
 };
 use crate::clock::Clock;
 use crate::drivers::contract::facts::amqp::keyed::check_priority;
@@ -161,6 +161,13 @@ impl Backend for Connection {
             checks::destination(self.kind(), request.queue)?;
             self.kind().header_format.check(&request.message)?;
             self.memory.publishing(request.queue, || self.store(request)).await
+        })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(async move {
+            checks::destination(self.kind(), request.queue)?;
+            self.with(|store| once::register_schedule(self.kind(), store, request))
         })
     }
 

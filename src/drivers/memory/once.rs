@@ -1,10 +1,10 @@
-//! Remembers the keys of `publish_once`.
+//! Remembers the keys of `publish_once`, and the first start of each schedule.
 
 use std::collections::{BTreeSet, HashMap};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use super::store::{Operation, Store};
-use crate::broker::{Once, PublishOnce, Published};
+use crate::broker::{Once, PublishOnce, Published, RegisterSchedule, Registration};
 use crate::clock::after;
 use crate::drivers::contract::facts::{BrokerKind, nats};
 use crate::error::{Error, ErrorKind, Result};
@@ -12,11 +12,12 @@ use crate::error::{Error, ErrorKind, Result};
 /// The number of expired keys that a new key removes. More than one, so that the keys of a burst go away.
 const SWEEP: usize = 16;
 
-/// The keys of a queue. Both collections have the same entries.
+/// The keys of a queue. `ends` and `by_end` have the same entries.
 #[derive(Default)]
 pub(super) struct Keys {
     ends: HashMap<String, Instant>,
     by_end: BTreeSet<(Instant, String)>,
+    schedules: HashMap<String, SystemTime>,
 }
 
 impl Keys {
@@ -57,6 +58,19 @@ pub(super) fn publish(
         _ if !kind.reports_duplicates => Published::Unknown,
         true => Published::New,
         false => Published::Duplicate,
+    })
+}
+
+pub(super) fn register_schedule(
+    kind: &BrokerKind,
+    store: &mut Store,
+    RegisterSchedule { queue, key, now }: RegisterSchedule<'_>,
+) -> Result<Registration> {
+    let queue = store.queue(queue).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
+    let first = *queue.keys.schedules.entry(key.to_owned()).or_insert(now);
+    Ok(Registration {
+        since: if kind.remembers_schedules { first } else { now },
+        fixed_window: kind.initial_window,
     })
 }
 

@@ -18,7 +18,7 @@ use super::startup::Startup;
 use super::{activity, browse, changes, queues};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
-    Routed, Survey, View, Visitor,
+    RegisterSchedule, Registration, Routed, Survey, View, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::connecting::dialer::{Dialer, log_events};
@@ -99,6 +99,13 @@ impl Backend for Nats {
                 }
             }
         })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(self.startup.repeat(move || async move {
+            let session = self.connection.get().await?;
+            super::schedules::register(Api { session: &session, operation: "start schedule" }, request).await
+        }))
     }
 
     fn publish_once<'a>(

@@ -22,7 +22,7 @@ use super::session::Profile;
 use super::{browse, changes, keyed, progress, queues, schema};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
-    PublishOnce, Published, QueueStats, Reservation, Survey, View, Visitor,
+    PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::facts::BrokerKind;
@@ -179,6 +179,10 @@ impl Backend for PostgresBackend {
                 self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
             published.inspect_err(|error| self.sweep_after(error))
         })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(super::schedules::register(&self.connection, request))
     }
 
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {

@@ -17,13 +17,14 @@ use super::queue::Queue;
 use super::{LOG, browse, retention, scripts};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Pause, Publish, PublishOnce,
-    Published, QueueStats, Reservation, Survey, View, Visitor,
+    Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::dialer::log_events;
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
 use crate::drivers::exclusive::{Owner, Owners};
+use crate::drivers::publishing::schedules;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::is_denial;
 use crate::drivers::redis_client::options::Options;
@@ -161,6 +162,16 @@ impl Backend for RedisBackend {
             let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
             self.send_to(queue, &SourceOptions::default(), send).await
         })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        let register = move |queue: Queue| async move {
+            let (stream, mut command) = (&queue.stream, cmd("EVAL"));
+            command.arg(&*scripts::REGISTER_SCHEDULE).arg(2).arg(&stream.key).arg(stream.keys());
+            command.arg(request.key).arg(schedules::expiry(request));
+            schedules::registration(queue.run("start schedule", &command).await?)
+        };
+        Box::pin(async move { self.send_to(request.queue, &SourceOptions::default(), register).await })
     }
 
     fn publish_once<'a>(

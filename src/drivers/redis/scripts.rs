@@ -43,6 +43,7 @@ scripts! {
     PUBLISH_IN_CLUSTER = "publish_in_cluster";
     PUBLISH_ONCE = "now" "signal" "claimed" "postpone" "publish_once";
     QUICK_FETCH = "now" "read" "quick_fetch";
+    REGISTER_SCHEDULE = "now" "register_schedule";
     REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
     RETENTION = "stream" "now" "ids" "retention";
     SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "failures" "settle";

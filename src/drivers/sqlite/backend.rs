@@ -15,7 +15,7 @@ use super::options::{Mode, Options};
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
-    PublishOnce, Published, QueueStats, Reservation, Survey, View, Visitor,
+    PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -82,6 +82,10 @@ impl Backend for SqliteBackend {
             let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
             published.inspect_err(|error| self.sweep_after(error))
         })
+    }
+
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(super::schedules::register(&self.database, request))
     }
 
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {

@@ -21,8 +21,8 @@ use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::targets;
 use crate::broker::{
-    Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats, Survey, View,
-    Visitor,
+    Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats,
+    RegisterSchedule, Registration, Survey, View, Visitor,
 };
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
@@ -103,6 +103,14 @@ impl Backend for SqsBackend {
     }
 
     /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
+    fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
+        Box::pin(async move {
+            let find = || Queue::find(&self.connection, "start schedule", request.queue);
+            self.connection.at_startup(find).await?;
+            Ok(Registration { since: request.now, fixed_window: BrokerKind::SQS.initial_window })
+        })
+    }
+
     fn publish_once<'a>(
         &'a self,
         PublishOnce { queue, message, once }: PublishOnce<'a>,

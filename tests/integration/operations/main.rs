@@ -32,6 +32,7 @@ mod policies;
 mod program;
 mod rabbitmq;
 mod relay;
+mod schedules;
 mod searches;
 mod sites;
 mod situations;

@@ -7,7 +7,8 @@ use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 use windlass::postgres::{Postgres, claim};
 use windlass::source::{Delivery, Nack};
-use windlass::{Context, ErrorKind, Message, MessageSource};
+use windlass::transaction::{PublishExt, Row};
+use windlass::{Context, ErrorKind, Message, MessageSource, Queue};
 
 use crate::support::{receive, until_some};
 use crate::{connect, set_up, shared_server, url};
@@ -235,4 +236,30 @@ async fn a_handler_that_locks_its_message_for_longer_than_the_lease_is_retried_w
         handling.source.close().await.unwrap();
     });
     assert_eq!((again.message.attempt(), again.message.unsettled_deliveries()), (2, 0));
+}
+
+#[tokio::test]
+async fn a_typed_message_commits_with_its_kind_key_delay_and_priority() {
+    let (broker, mut client, queue) = set_up("typed").await;
+    let jobs = Queue::<u32>::new("").with_kind("mail").named(queue.clone());
+    let transaction = client.transaction().await.unwrap();
+    transaction.publish(jobs.row(&0).unwrap().with_priority(9)).await.unwrap();
+    transaction.rollback().await.unwrap();
+
+    let transaction = client.transaction().await.unwrap();
+    transaction.publish(Row::new(&queue, "1").unwrap()).await.unwrap();
+    transaction.publish(jobs.row(&2).unwrap().with_key("ada").with_priority(5)).await.unwrap();
+    transaction.publish_after(jobs.row(&3).unwrap().with_priority(9), Duration::MAX).await.unwrap();
+    assert_eq!(broker.stats(&queue).await.unwrap().ready, 0);
+    transaction.commit().await.unwrap();
+    let stats = broker.stats(&queue).await.unwrap();
+    assert_eq!((stats.ready, stats.delayed), (2, Some(1)));
+
+    let message = receive(&broker.source(&queue).await.unwrap()).await.message;
+    assert_eq!((&message.body()[..], message.kind()), (&b"2"[..], Some("mail")));
+    assert_eq!((message.key().as_deref(), message.priority()), (Some("ada"), Some(5)));
+
+    let transaction = client.transaction().await.unwrap();
+    let error = transaction.publish(Row::new("missing", "1").unwrap()).await.unwrap_err();
+    assert!(error.as_db_error().unwrap().message().contains("missing"), "{error:?}");
 }

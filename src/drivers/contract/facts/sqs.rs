@@ -15,7 +15,7 @@ const DEAD: &str = "-dlq";
 const LONGEST_NAME: usize = 80;
 const LONGEST_DELAY: Duration = Duration::from_secs(900);
 /// The time for which a FIFO queue remembers a deduplication id.
-const WINDOW: Duration = Duration::from_secs(300);
+pub(super) const WINDOW: Duration = Duration::from_secs(300);
 const MAX_BYTES: usize = 1 << 20;
 
 /// Returns the name in SQS without its end, and that end: `.fifo`, or nothing. `queue` can be a URL or an ARN.

@@ -1,0 +1,86 @@
+//! Checks that a queue can take the messages of a schedule, and registers it.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::refusals::cannot_schedule;
+use super::{Broker, RegisterSchedule, Registration, name_queue};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::check_name;
+
+pub(crate) const START: &str = "start schedule";
+
+/// All that a program has said about a schedule.
+#[derive(Clone)]
+pub(crate) struct Definition {
+    pub(crate) queue: String,
+    pub(crate) name: String,
+    /// The expression or the interval, and the time zone.
+    pub(crate) times: String,
+    pub(crate) message: Message,
+}
+
+impl Definition {
+    /// Returns true if the two would publish different jobs under one name, so that one would lose the ticks they share.
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let is_same = self.times == other.times
+            && self.message.body() == other.message.body()
+            && self.message.headers() == other.message.headers();
+        self.queue == other.queue && self.name == other.name && !is_same
+    }
+
+    /// Returns the key of the first start. It changes with the times, so that new times have no missed tick.
+    fn key(&self) -> String {
+        let Self { name, times, .. } = self;
+        format!(
+            "windlass-schedule-{}",
+            Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{name}\n{times}").as_bytes())
+        )
+    }
+}
+
+/// The schedules that run on one connection.
+#[derive(Default)]
+pub(super) struct Running(Mutex<Vec<Weak<Definition>>>);
+
+impl Broker {
+    /// Reserves the name of a schedule on this connection, until the result is dropped.
+    pub(crate) fn define_schedule(&self, definition: Definition) -> Result<Arc<Definition>> {
+        let Definition { queue, message, .. } = &definition;
+        check_name(START, queue)?;
+        // Any window shows whether the queue has deduplication at all.
+        if (self.0.facts.check_window)(queue, Duration::from_secs(1))
+            .is_err_and(|error| error.kind() == ErrorKind::Unsupported)
+        {
+            return Err(cannot_schedule().with_context("queue", queue));
+        }
+        self.0.facts.check_message(&self.compress(message.clone())?, "queue", queue)?;
+
+        let mut running = self.0.schedules.0.lock();
+        running.retain(|other| other.strong_count() > 0);
+        if running.iter().filter_map(Weak::upgrade).any(|other| definition.conflicts_with(&other)) {
+            let text = "another schedule for this queue has the same name; give each a unique name, or drop the \
+                        handle of the old one first";
+            return Err(Error::new(ErrorKind::Invalid, START)
+                .with_message(text)
+                .with_context("queue", queue));
+        }
+        let definition = Arc::new(definition);
+        running.push(Arc::downgrade(&definition));
+        Ok(definition)
+    }
+
+    pub(crate) async fn register_schedule(
+        &self,
+        definition: &Definition,
+        now: SystemTime,
+    ) -> Result<Registration> {
+        let (queue, key) = (&definition.queue, &definition.key());
+        let request = RegisterSchedule { queue, key, now };
+        self.call(START, |backend| backend.register_schedule(request)).await.map_err(name_queue(queue))
+    }
+}

@@ -1,0 +1,33 @@
+//! Remembers the first start of a schedule, with the privileges that `publish_once` needs.
+
+use tokio_postgres::types::Type;
+
+use super::connection::Connection;
+use super::errors::classify;
+use super::queues::{is_missing, live_queues};
+use crate::broker::{RegisterSchedule, Registration};
+use crate::drivers::publishing::schedules::{expiry, registration};
+use crate::error::Result;
+
+const OPERATION: &str = "start schedule";
+
+/// The update changes nothing, but returns the row of a concurrent insert, which a `SELECT` would not see.
+const REGISTER: &str = concat!(
+    "INSERT INTO windlass.keys AS used SELECT name, $2, to_timestamp($3 / 1000.0) FROM ",
+    live_queues!(),
+    " WHERE name = $1
+    ON CONFLICT ON CONSTRAINT keys_pkey DO UPDATE SET expires_at = used.expires_at
+    RETURNING (extract(epoch FROM expires_at) * 1000)::int8"
+);
+
+pub(super) async fn register(connection: &Connection, request: RegisterSchedule<'_>) -> Result<Registration> {
+    let (RegisterSchedule { queue, key, .. }, expiry) = (request, expiry(request));
+    let values = [(&queue as _, Type::TEXT), (&key as _, Type::TEXT), (&expiry as _, Type::INT8)];
+    let rows = match connection.query(OPERATION, REGISTER, &values).await {
+        Err(error) if is_missing(&error) => Vec::new(),
+        rows => rows?,
+    };
+    registration(
+        rows.first().map(|row| row.try_get(0)).transpose().map_err(|error| classify(OPERATION, error))?,
+    )
+}

@@ -1,0 +1,22 @@
+//! Remembers the first start of a schedule.
+
+use super::database::{Call, Database};
+use super::jobs::Access;
+use crate::broker::{RegisterSchedule, Registration};
+use crate::drivers::publishing::schedules::{expiry, registration};
+use crate::error::Result;
+
+const INSERT: &str = "INSERT OR IGNORE INTO windlass_keys (queue, key, expires_at) VALUES (?1, ?2, ?3)";
+const READ: &str = "SELECT expires_at FROM windlass_keys WHERE queue = ?1 AND key = ?2";
+
+pub(super) async fn register(database: &Database, request: RegisterSchedule<'_>) -> Result<Registration> {
+    let (queue, key, expiry) = (request.queue.to_owned(), request.key.to_owned(), expiry(request));
+    let stored = database.run_if_created(Call::new("start schedule", Access::Durable), move |transaction| {
+        if !transaction.has_queue(&queue)? {
+            return Ok(None);
+        }
+        transaction.execute(INSERT, (&queue, &key, expiry))?;
+        Ok(Some(transaction.prepare(READ)?.query_row((&queue, &key), |row| row.get(0))?))
+    });
+    registration(stored.await?.flatten())
+}

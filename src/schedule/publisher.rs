@@ -1,0 +1,137 @@
+//! Waits for each tick of a schedule, and publishes it.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::calendar::{Calendar, duration, millis};
+use super::cursor::Cursor;
+use crate::backoff::Backoff;
+use crate::broker::schedules::Definition;
+use crate::broker::{Broker, Once};
+use crate::clock::Clock;
+use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::warnings::{WarningLimit, limited_warn};
+
+const LOG: &str = "windlass::schedule";
+
+/// The longest sleep. Timers ignore a clock that is set, and stand still while a machine is suspended.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100));
+
+pub(super) struct Publisher {
+    broker: Broker,
+    clock: Arc<dyn Clock>,
+    definition: Definition,
+    cursor: Cursor,
+    fixed_window: Option<Duration>,
+    /// The number of publishes that have failed since the last success.
+    failures: u32,
+    failure_warnings: WarningLimit,
+    skip_warnings: WarningLimit,
+}
+
+impl Publisher {
+    pub(super) async fn register(
+        broker: Broker,
+        definition: &Definition,
+        calendar: Calendar,
+    ) -> Result<Self> {
+        let clock = broker.clock();
+        let now = millis(clock.wall());
+        let registration = broker.register_schedule(definition, UNIX_EPOCH + duration(now)).await?;
+        let Definition { queue, name, times, .. } = definition;
+        tracing::info!(
+            target: LOG, queue, schedule = name, times, next = calendar.first_after(now).map(text),
+            "the schedule has started"
+        );
+        Ok(Self {
+            cursor: Cursor::new(calendar, millis(registration.since), registration.fixed_window, now),
+            fixed_window: registration.fixed_window,
+            definition: definition.clone(),
+            broker,
+            clock,
+            failures: 0,
+            failure_warnings: WarningLimit::default(),
+            skip_warnings: WarningLimit::default(),
+        })
+    }
+
+    /// Runs until the broker is closed, or the calendar ends.
+    pub(super) async fn run(mut self) {
+        while let Some(tick) = self.wait_for_tick().await {
+            let published = self.publish(tick).await;
+            let Definition { queue, name, .. } = &self.definition;
+            match published {
+                Ok(()) => {
+                    if self.failures > 0 {
+                        tracing::info!(target: LOG, queue, schedule = name, "the schedule publishes again");
+                    }
+                    self.failures = 0;
+                    self.cursor.advance();
+                }
+                Err(error) if error.kind() == ErrorKind::Closed => {
+                    return tracing::info!(
+                        target: LOG, queue, schedule = name, "the schedule has stopped, because its broker is closed"
+                    );
+                }
+                Err(error) => {
+                    limited_warn!(
+                        self.failure_warnings, self.clock.now(), target: LOG, queue, schedule = name,
+                        tick = text(tick), error = %Escaped(Chain(&error)),
+                        "failed to publish a tick of the schedule; trying again"
+                    );
+                    self.failures = self.failures.saturating_add(1);
+                    self.clock.sleep(PAUSES.delay(self.failures, 0)).await;
+                }
+            }
+        }
+    }
+
+    async fn wait_for_tick(&mut self) -> Option<i64> {
+        loop {
+            let wall = self.clock.wall();
+            if let Some(first) = self.cursor.skip_old(millis(wall)) {
+                let Definition { queue, name, .. } = &self.definition;
+                limited_warn!(
+                    self.skip_warnings, self.clock.now(), target: LOG, queue, schedule = name, first = text(first),
+                    "this process has skipped ticks of the schedule, because it could not publish in time, or its \
+                     clock has jumped; unless another replica has published them, they do not run"
+                );
+            }
+            let tick = self.cursor.next()?;
+            let left = (UNIX_EPOCH + duration(tick)).duration_since(wall).unwrap_or_default();
+            if left.is_zero() {
+                return Some(tick);
+            }
+            // A controlled clock never jumps, and each look would slow down a test that skips a year.
+            let longest = if self.clock.controlled().is_some() { Duration::MAX } else { LOOK_AGAIN };
+            self.clock.sleep(left.min(longest)).await;
+        }
+    }
+
+    async fn publish(&mut self, tick: i64) -> Result<()> {
+        let Definition { queue, name, message, .. } = &self.definition;
+        // An operator can change a fixed window, and the queue then refuses the old one.
+        if self.failures > 0 && self.fixed_window.is_some() {
+            let now = UNIX_EPOCH + duration(tick);
+            self.fixed_window = self.broker.register_schedule(&self.definition, now).await?.fixed_window;
+        }
+        let tick = text(tick);
+        let id = format!("{name}@{tick}");
+        let window = self.fixed_window.unwrap_or_else(|| self.cursor.window());
+        let once = Once::new(format!("windlass-tick:{id}"), window);
+        let message = message.clone().with_id(id).with_header(Message::TICK, tick);
+        self.broker.publish_once(queue, message, once).await.map(drop)
+    }
+}
+
+/// Returns a time as RFC 3339. It is a part of the deduplication key, so the format must not change.
+fn text(time: i64) -> String {
+    let moment = UNIX_EPOCH + duration(time);
+    match time % 1_000 {
+        0 => humantime::format_rfc3339_seconds(moment).to_string(),
+        _ => humantime::format_rfc3339_millis(moment).to_string(),
+    }
+}
