@@ -26,6 +26,7 @@ mod memory;
 pub mod mixed_cases;
 pub mod once_cases;
 pub mod ports;
+pub mod priority_cases;
 mod properties;
 mod replicas;
 mod retries;
