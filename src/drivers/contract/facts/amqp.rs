@@ -2,6 +2,7 @@
 
 pub(crate) mod dead_letters;
 pub(crate) mod keyed;
+pub(crate) mod priorities;
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! The settings of a keyed queue on RabbitMQ, and the queues and messages that would break its order.
 
 use super::LONG_CONSUMER_TIMEOUT;
+use super::priorities::demanded_priority;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::topology::QueueSpec;
@@ -42,9 +43,9 @@ pub(crate) fn unsuitable(queue: &str, obstacle: &str) -> Error {
 }
 
 /// Refuses a new message that could overtake earlier ones of its key, because a quorum queue sorts by priority without any
-/// argument. A copy stays as its producer has sent it.
+/// argument.
 pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOnce() -> bool) -> Result<()> {
-    if message.priority().is_none() || message.key().is_none() || message.is_copy() || !is_keyed() {
+    if demanded_priority(message).is_none() || message.key().is_none() || !is_keyed() {
         return Ok(());
     }
     let text = format!(
