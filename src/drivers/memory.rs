@@ -260,7 +260,7 @@ impl MemoryQueue {
         self.with(|queue| queue.acked)
     }
 
-    /// Returns the messages that wait for a consumer, oldest first.
+    /// Returns the messages that wait for a consumer, in the order of their delivery. In a keyed queue, oldest first.
     pub fn messages(&self) -> Vec<Message> {
         self.with(|queue| queue.messages())
     }

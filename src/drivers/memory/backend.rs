@@ -8,7 +8,7 @@ use tokio::task::consume_budget;
 
 use super::dead_letters::DeadLettering;
 use super::driver::{Access, MemoryDriver};
-use super::store::{Operation, Store, next_number};
+use super::store::{Bookmark, Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
 use crate::broker::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
 use crate::broker::{
@@ -16,13 +16,12 @@ use crate::broker::{
     QueueStats, RegisterSchedule, Registration, Reservation, Routed, Schedule, Survey, View, Visitor,
 };
 use crate::clock::Clock;
-use crate::drivers::contract::facts::amqp::keyed::check_priority;
 use crate::drivers::contract::facts::{BrokerKind, Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, is_reply_address};
 use crate::queue::{is_dead_letter_queue, taken};
-use crate::source::MessageSource;
+use crate::source::{DeadLetter, MessageSource};
 use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
 
 pub(super) struct Connection {
@@ -53,7 +52,7 @@ impl Connection {
         self.with(move |store| {
             let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
             let found = store.queue(queue).map_err(unroutable)?;
-            check_priority(queue, &message, || found.has_single_consumer())?;
+            found.check_priority(queue, &message)?;
             found.fail(Operation::Publish)?;
             found.publish_after(&message, delay.unwrap_or_default(), now);
             Ok(())
@@ -114,6 +113,7 @@ impl Drop for Connection {
 impl Backend for Connection {
     fn facts(&self) -> BrokerFacts {
         let mut facts = BrokerFacts { system: BrokerKind::MEMORY.facts.system, ..self.kind().facts };
+        // Unlike on RabbitMQ, dead letters stay in the order of their arrival.
         facts.live.sorts_by_priority = false;
         facts
     }
@@ -182,7 +182,15 @@ impl Backend for Connection {
     }
 
     fn republish<'a>(&'a self, View { queue, .. }: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.store(Publish { queue, message, delay: None }) })
+        Box::pin(async move {
+            // A command puts a dead letter behind the others.
+            if DeadLetter::of(&message).is_some()
+                && let Ok(found) = self.memory.0.lock().queue(queue)
+            {
+                found.expect_dead_letters();
+            }
+            self.store(Publish { queue, message, delay: None })
+        })
     }
 
     fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
@@ -294,7 +302,7 @@ impl Backend for Connection {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.check("browse", view)?;
-            let mut last = None;
+            let mut last = Bookmark::default();
             loop {
                 let time @ (now, _) = (self.clock().now(), self.clock().wall());
                 let page = self.memory.0.lock().queue_at(now, queue)?.page(
@@ -388,6 +396,9 @@ impl Backend for Connection {
                 let queues = store.route(exchange, key, message.headers())?;
                 if queues.is_empty() {
                     return Err(Error::new(ErrorKind::Unroutable, "publish"));
+                }
+                if exchange.is_empty() {
+                    store.queue(key)?.check_priority(key, &message)?;
                 }
                 queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
                 store.publish_to_each(&queues, &message, now)

@@ -51,7 +51,7 @@ impl DeadLettering {
             let queues = store.route(exchange, key, letter.headers()).unwrap_or_default();
             self.plan.note(letter, !queues.is_empty());
             if !queues.is_empty() {
-                return store.publish_to_each(&queues, letter, now);
+                return queues.iter().try_for_each(|queue| add(store, queue, letter, now));
             }
             self.warning.call_once(|| {
                 tracing::warn!(
@@ -67,9 +67,15 @@ impl DeadLettering {
         if !self.plan.is_chosen && store.queue(origin)?.spec().is_some() {
             store.create_alone(&self.plan.queue, QueueSettings::Standard);
         }
-        store.queue(&self.plan.queue)?.publish(letter, now);
-        Ok(())
+        add(store, &self.plan.queue, letter, now)
     }
+}
+
+fn add(store: &mut Store, queue: &str, letter: &Message, now: Instant) -> Result<()> {
+    let queue = store.queue(queue)?;
+    queue.expect_dead_letters();
+    queue.publish(letter, now);
+    Ok(())
 }
 
 fn unknown_queue(operation: &'static str) -> Error {

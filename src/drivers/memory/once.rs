@@ -49,6 +49,7 @@ pub(super) fn publish(
     if let Some(window) = kind.initial_window.filter(|_| queue.is_own) {
         nats::check_window(&nats::stream(name), window, once.window())?;
     }
+    queue.check_priority(name, &message)?;
     queue.fail(Operation::Publish)?;
     let is_new = queue.keys.take(once, now);
     if is_new {

@@ -5,9 +5,11 @@ mod expiration;
 #[cfg(feature = "crash-test")]
 mod extra_deliveries;
 mod live;
+mod ready;
 mod rotation;
 mod routes;
 mod single_consumer;
+mod sorting;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,19 +18,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 pub(super) use self::declaring::QueueSettings;
+pub(super) use self::live::Bookmark;
+use self::ready::Ready;
 pub(super) use self::rotation::Place;
 use self::rotation::Rotation;
 use self::single_consumer::SingleConsumer;
+use self::sorting::Sorting;
 use self::turns::Turns;
 use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::broker::Schedule;
 use crate::clock::{Clock, after};
+use crate::drivers::contract::facts::amqp::priorities::Levels;
 use crate::drivers::contract::facts::{BrokerKind, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::message::amqp::Properties;
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 use crate::source::Settlement;
 use crate::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem};
@@ -61,8 +68,10 @@ pub(super) struct Store {
 
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Sorted by position, so that requeued messages keep their place.
-    ready: VecDeque<Stored>,
+    ready: Ready,
+    sorting: Sorting,
+    /// True once the queue is known to get the dead letters of another.
+    has_dead_letters: bool,
     turns: Turns,
     /// Empty unless the broker imitates another.
     pub(super) rotation: Rotation,
@@ -217,7 +226,11 @@ impl Store {
             _ => dead_letter_queue(topic.unwrap_or(name)),
         };
         self.create_alone(&dead_letters, QueueSettings::Undecided);
+        let is_rabbitmq = self.kind.facts.system == "rabbitmq";
         let queue = self.create_alone(name, QueueSettings::Undecided);
+        if is_rabbitmq {
+            queue.set_sorting(Sorting::RabbitMq(Levels::Classic(0)));
+        }
         queue.dead_letters = dead_letters;
         queue.exclusive = true;
         Ok(queue)
@@ -228,6 +241,7 @@ impl Store {
         self.queues.entry(name.to_owned()).or_insert_with(|| Queue {
             expired: (matches!(settings, QueueSettings::Standard) && !is_dead_letter_queue(name))
                 .then(Vec::new),
+            sorting: Sorting::new(&self.kind, name, &settings),
             settings,
             turns: Turns::new(self.kind.has_latest_only),
             dead_letters: dead_letter_queue(name),
@@ -346,12 +360,24 @@ impl Queue {
         // A message that is due gets its turn before this one can replace it.
         self.advance(now);
         let new = self.accept(message, now);
-        self.delay(new, delay, now);
+        if delay.is_zero() {
+            self.make_ready(new, now);
+            self.remove_expired(now);
+        } else {
+            self.delay(new, delay, now);
+        }
     }
 
     /// Returns a new message as the queue stores it, and deletes the one that it replaces.
-    fn accept(&mut self, message: &Message, now: Instant) -> Delayed {
-        let message = self.header_format.convert(message);
+    fn accept(&mut self, published: &Message, now: Instant) -> Delayed {
+        let mut message = self.header_format.convert(published);
+        // A broker without AMQP properties has it in the header.
+        if let Some(priority) = published.metadata::<Properties>().and_then(|properties| properties.priority)
+            && priority > 0
+            && message.priority().is_none()
+        {
+            message = message.with_priority(priority);
+        }
         let latest_of = self.replace_older(&message);
         Delayed { message, published_at: now, position: None, number: None, latest_of }
     }
@@ -534,12 +560,9 @@ impl Queue {
     }
 
     fn insert(&mut self, stored: Stored) {
-        let Some(stored) = self.turns.admit(stored) else { return };
-        if self.ready.back().is_none_or(|last| last.position < stored.position) {
-            return self.ready.push_back(stored);
+        if let Some(stored) = self.turns.admit(stored) {
+            self.enqueue(stored);
         }
-        let index = self.ready.partition_point(|other| other.position < stored.position);
-        self.ready.insert(index, stored);
     }
 
     /// Returns the number of messages that a source may fetch now.

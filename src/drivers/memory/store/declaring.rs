@@ -1,6 +1,6 @@
 //! Creates the objects of a topology, and reserves its exclusive queues for their connection.
 
-use super::{Queue, Store};
+use super::{Queue, Sorting, Store};
 use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
 use crate::drivers::memory::{arguments, conflict, exchange};
 use crate::error::{Error, ErrorKind, Result};
@@ -43,6 +43,7 @@ impl Store {
     }
 
     pub(crate) fn declare_queue(&mut self, spec: &QueueSpec, connection: u64) -> Result<()> {
+        let kind = self.kind;
         let queue = self.create_alone(&spec.name, QueueSettings::Undecided);
         if queue.exclusive && !(spec.exclusive && queue.is_declared_by(connection)) {
             return Err(taken(DECLARE, &spec.name));
@@ -50,6 +51,7 @@ impl Store {
         match &queue.settings {
             QueueSettings::Undecided => {
                 queue.settings = QueueSettings::Declared { spec: spec.clone(), connection };
+                queue.set_sorting(Sorting::new(&kind, &spec.name, &queue.settings));
                 queue.dead_letters = dead_letter_queue(&spec.stem);
                 queue.exclusive = spec.exclusive;
                 queue.awaits_source = spec.exclusive;

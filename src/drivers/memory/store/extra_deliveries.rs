@@ -28,8 +28,11 @@ impl Queue {
         if let Some(delayed) = key.and_then(|key| self.delayed.remove(&key)) {
             self.make_ready(delayed, now);
         }
-        let place = self.ready.iter().position(|stored| stored.message.id() == id)?;
-        self.ready.remove(place).map(|stored| self.deliver_to_nobody(stored))
+        let number = self.ready.iter().find(|stored| stored.message.id() == id)?.number;
+        self.ready
+            .extract(|stored| stored.number == number)
+            .pop()
+            .map(|stored| self.deliver_to_nobody(stored))
     }
 
     fn deliver_to_nobody(&mut self, stored: Stored) -> (Message, u64) {

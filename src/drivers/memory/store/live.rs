@@ -1,10 +1,11 @@
 //! Counts, reads and changes the messages of a queue in their place.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{Delayed, Queue, Stored};
+use super::{Delayed, Queue, Ready, Stored};
 use crate::broker::{
     Change, Emptying, Key, KeyCounts, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey,
     Totals,
@@ -15,42 +16,56 @@ fn key(number: u64) -> Key {
     Key::Number(number.cast_signed())
 }
 
+/// The place of a message in the list of the backlog: its level and its position.
+///
+/// In a keyed queue, both change when the message gets its turn. So it has only its number there.
+type Rank = (Reverse<u8>, u64);
+
+/// The last message that a scan has seen. Each part of a queue has its own order.
+#[derive(Default)]
+pub(crate) struct Bookmark {
+    backlog: Option<Rank>,
+    delayed: Option<(Instant, u64)>,
+    in_flight: Option<u64>,
+}
+
 impl Queue {
     /// Returns the ready messages, and those that wait for their keys.
     pub(crate) fn messages(&self) -> Vec<Message> {
-        self.backlog_after(None, usize::MAX).into_iter().map(|stored| stored.message.clone()).collect()
+        self.backlog_after(None, usize::MAX).into_iter().map(|(_, stored)| stored.message.clone()).collect()
     }
 
-    /// Returns the place of a message in a listing. In a keyed queue, its position changes when it gets its turn.
-    fn place_of(&self, stored: &Stored) -> u64 {
-        if self.max_per_key().is_some() { stored.number } else { stored.position }
-    }
-
-    fn backlog_after(&self, last: Option<u64>, limit: usize) -> Vec<&Stored> {
+    fn backlog_after(&self, last: Option<Rank>, limit: usize) -> Vec<(Rank, &Stored)> {
         if self.max_per_key().is_none() {
-            let first = self.ready.partition_point(|stored| Some(stored.position) <= last);
-            return self.ready.range(first..).take(limit).collect();
+            let rest = self.ready.levels().flat_map(|(level, messages)| {
+                let rank = move |stored: &Stored| (Reverse(level), stored.position);
+                let first = messages.partition_point(|stored| Some(rank(stored)) <= last);
+                messages.range(first..).map(move |stored| (rank(stored), stored))
+            });
+            return rest.take(limit).collect();
         }
+        let last = last.map(|(_, number)| number);
         let waiting = self.turns.waiting.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
         let ready = self.ready.iter().filter(|stored| Some(stored.number) > last);
-        let mut backlog = Vec::from_iter(ready.chain(waiting.map(|(_, stored)| stored)));
-        backlog.sort_by_key(|stored| stored.number);
+        let backlog = ready.chain(waiting.map(|(_, stored)| stored));
+        let mut backlog = Vec::from_iter(backlog.map(|stored| ((Reverse(0), stored.number), stored)));
+        backlog.sort_by_key(|(rank, _)| *rank);
         backlog.truncate(limit);
         backlog
     }
 
-    /// Returns the messages behind the place `last`, and moves `last` past them.
+    /// Returns the messages behind `last`, and moves it past them.
     pub(crate) fn page(
         &self,
         part: Part,
-        last: &mut Option<(Instant, u64)>,
+        last: &mut Bookmark,
         limit: usize,
         (now, wall): (Instant, SystemTime),
     ) -> Vec<(Message, Key)> {
         if part == Part::InFlight {
-            let start = last.map_or(Unbounded, |(_, delivery)| Excluded(delivery));
+            let start = last.in_flight.map_or(Unbounded, Excluded);
             let page = self.in_flight.range((start, Unbounded)).take(limit).map(|(delivery, entry)| {
-                *last = Some((now, *delivery));
+                last.in_flight = Some(*delivery);
                 let since =
                     entry.fetched_at.and_then(|time| wall.checked_sub(now.saturating_duration_since(time)));
                 (entry.stored.message_at(now, wall), Key::InFlight(since))
@@ -58,16 +73,16 @@ impl Queue {
             return page.collect();
         }
         if part == Part::Delayed {
-            let page = self.delayed.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
+            let page = self.delayed.range((last.delayed.map_or(Unbounded, Excluded), Unbounded)).take(limit);
             let read = |(&(due, number), Delayed { message, .. }): (&(Instant, u64), &Delayed)| {
-                *last = Some((due, number));
+                last.delayed = Some((due, number));
                 (message.clone().with_ready_at(wall.checked_add(due - now)), key(number))
             };
             return page.map(read).collect();
         }
-        let page = self.backlog_after(last.map(|(_, last)| last), limit);
-        *last = page.last().map(|stored| (now, self.place_of(stored))).or(*last);
-        page.into_iter().map(|stored| (stored.message_at(now, wall), key(stored.number))).collect()
+        let page = self.backlog_after(last.backlog, limit);
+        last.backlog = page.last().map(|(rank, _)| *rank).or(last.backlog);
+        page.into_iter().map(|(_, stored)| (stored.message_at(now, wall), key(stored.number))).collect()
     }
 
     /// Returns the number of changed messages.
@@ -84,9 +99,8 @@ impl Queue {
         // Waiting messages go first, so that none of them gets the turn of another deleted one.
         let mut deleted =
             Vec::from_iter(numbers.iter().copied().filter(|number| self.turns.waiting.contains_key(number)));
-        deleted
-            .extend(self.ready.iter().map(|stored| stored.number).filter(|number| numbers.contains(number)));
-        self.ready.retain(|stored| !numbers.contains(&stored.number));
+        let ready = self.ready.extract(|stored| numbers.contains(&stored.number));
+        deleted.extend(ready.iter().map(|stored| stored.number));
         let retries = taken.iter().filter_map(|delayed| delayed.number);
         deleted.iter().copied().chain(retries).for_each(|number| self.leave_line(number));
         (count + deleted.len()) as u64
@@ -95,7 +109,7 @@ impl Queue {
     /// Deletes the messages that a purge takes on the imitated broker, and returns their number.
     pub(crate) fn empty(&mut self, facts: &LiveFacts) -> u64 {
         let before = Survey::from(self.stats()).known();
-        self.ready.clear();
+        self.ready = Ready::default();
         if facts.retries != RetryPlace::WaitQueues {
             self.delayed.clear();
         }
@@ -109,7 +123,8 @@ impl Queue {
     }
 
     pub(crate) fn age_of_oldest(&self, now: Instant) -> Option<Duration> {
-        self.ready.front().map(|stored| now.saturating_duration_since(stored.ready_at))
+        let heads = self.ready.levels().filter_map(|(_, messages)| messages.front());
+        heads.map(|stored| now.saturating_duration_since(stored.ready_at)).max()
     }
 
     pub(crate) fn stats(&self) -> QueueStats {
@@ -123,7 +138,7 @@ impl Queue {
     /// Returns the time at which the oldest message that has failed was published.
     fn oldest_retry(&self) -> Option<Instant> {
         let delayed = self.delayed.values().map(|delayed| (&delayed.message, delayed.published_at));
-        let due = self.in_flight.values().map(|entry| &entry.stored).chain(&self.ready);
+        let due = self.in_flight.values().map(|entry| &entry.stored).chain(self.ready.iter());
         let all = delayed.chain(due.map(|stored| (&stored.message, stored.published_at)));
         all.filter(|(message, _)| message.last_error().is_some()).map(|(_, time)| time).min()
     }

@@ -1,8 +1,9 @@
 //! Imitates a keyed queue of RabbitMQ, which delivers to one source while the others stand by.
 
-use super::Queue;
 use super::declaring::QueueSettings;
+use super::{Queue, Sorting};
 use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, obstacle, unsuitable};
+use crate::drivers::contract::facts::amqp::priorities::Levels;
 use crate::error::Result;
 use crate::topology::standard::standard_queue;
 
@@ -34,6 +35,7 @@ impl Queue {
         }
         if self.spec().is_none() {
             self.settings = QueueSettings::Keyed;
+            self.set_sorting(Sorting::RabbitMq(Levels::Quorum));
         }
         self.single_consumer.get_or_insert_default();
         Ok(())

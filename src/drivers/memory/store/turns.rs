@@ -163,7 +163,7 @@ impl Queue {
 
     pub(super) fn retrying_key(&self, now: Instant) -> Option<RetryingKey> {
         let delayed = self.delayed.values().filter_map(|delayed| delayed.number);
-        let due = self.in_flight.values().map(|entry| &entry.stored).chain(&self.ready);
+        let due = self.in_flight.values().map(|entry| &entry.stored).chain(self.ready.iter());
         let due = due.filter(|stored| stored.message.last_error().is_some()).map(|stored| stored.number);
         delayed
             .chain(due)
@@ -185,10 +185,10 @@ impl Queue {
         self.has_single_consumer() || self.turns.limit.is_some() && !self.turns.covers_retries
     }
 
-    /// Ends the turn or the wait of a message. Its successor goes to the end of the queue, so that keys take turns.
+    /// Ends the turn or the wait of a message. Its successor goes to the end of its level, so that keys take turns.
     pub(super) fn leave_line(&mut self, number: u64) {
         if let Some(next) = self.turns.remove(number) {
-            self.ready.push_back(Stored { position: next_number(), ..next });
+            self.enqueue(Stored { position: next_number(), ..next });
         }
     }
 
@@ -198,7 +198,7 @@ impl Queue {
             return;
         }
         let mut backlog =
-            Vec::from_iter(take(&mut self.turns.waiting).into_values().chain(take(&mut self.ready)));
+            Vec::from_iter(take(&mut self.turns.waiting).into_values().chain(self.ready.extract(|_| true)));
         backlog.sort_by_key(|stored| stored.number);
         self.turns = Turns {
             limit,
