@@ -31,6 +31,7 @@ mod migrations;
 mod mounts;
 mod options;
 mod polls;
+mod priorities;
 mod publisher;
 mod queues;
 mod retention;
@@ -52,7 +53,7 @@ use crate::handler::Context;
 const LOG: &str = "windlass::sqlite";
 
 /// The SQL script that creates the tables of windlass, for your own migrations. It can run again, and alters no table:
-/// [`open`](crate::open) adds the columns that an older file lacks.
+/// [`open`](crate::open) adds the columns that the tables and views of an older file lack.
 pub const SCHEMA: &str = include_str!("sqlite/migrations/1_tables.sql");
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `INSERT INTO windlass_ack VALUES (?)`.

@@ -88,6 +88,14 @@ impl Backend for SqliteBackend {
         Box::pin(super::schedules::register(&self.database, request))
     }
 
+    fn republish<'a>(&'a self, View { queue, .. }: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let published =
+                publisher::republish(&self.database, self.options.publish_limit, queue, message).await;
+            published.inspect_err(|error| self.sweep_after(error))
+        })
+    }
+
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
         Box::pin(async move {
             let published =

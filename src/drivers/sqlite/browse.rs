@@ -12,6 +12,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::keyed::{self, PARKING, turns};
 use super::message::{Stored, select_ready};
+use super::priorities::{self, select_urgent};
 use super::progress;
 use super::transaction::Transaction;
 use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
@@ -56,22 +57,35 @@ SELECT min(stored_at) FROM windlass_messages NOT INDEXED WHERE queue = ?1 AND at
     )
 )";
 
-/// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
-/// They are parked by `?5`. Some values are named only so that all statements take the same ones.
+/// The messages behind the position `?4`, `?5`. With one statement, SQLite would pass all earlier ones of the same time.
+/// They are parked by `?3`. Some values are named only so that all statements take the same ones.
 const READY: &[&str] = &[
-    select_ready!("due_at = ?3 AND number > ?4 AND ?5 = ?5"),
-    select_ready!("due_at > ?3 AND due_at <= ?2 + ?5 AND ?4 = ?4"),
+    select_ready!("due_at = ?4 AND number > ?5"),
+    select_ready!("due_at > ?4 AND due_at <= ?2 + ?3 AND ?5 = ?5"),
 ];
-const DELAYED: &[&str] = &[READY[0], select_ready!("due_at > max(?2 + ?5, ?3) AND ?4 = ?4")];
+const DELAYED: &[&str] = &[READY[0], select_ready!("due_at > max(?2 + ?3, ?4) AND ?5 = ?5")];
+
+/// Those of [`READY`] with the priority `?3`, and those without one.
+const URGENT: &[&str] = &[
+    select_urgent!("urgent.due_at = ?4 AND urgent.number > ?5"),
+    select_urgent!("urgent.due_at > ?4 AND urgent.due_at <= ?2 AND ?5 = ?5"),
+];
+const OTHERS: &[&str] = &[
+    select_ready!("due_at = ?4 AND number > ?5 AND number NOT IN (SELECT number FROM windlass_priorities)"),
+    select_ready!(
+        "due_at > ?4 AND due_at <= ?2 AND ?5 = ?5 AND number NOT IN (SELECT number FROM windlass_priorities)"
+    ),
+];
 
 const IN_FLIGHT: &[&str] = &["
 SELECT number, due_at, attempt, unsettled, id, properties, body, ends_at
 FROM windlass_messages JOIN windlass_leases USING (number) WHERE number IN (
     SELECT number FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
-    WHERE queue = ?1 AND ends_at > ?2 AND (due_at > ?3 OR due_at = ?3 AND number > ?4) AND ?5 = 0
+    WHERE queue = ?1 AND ends_at > ?2 AND (due_at > ?4 OR due_at = ?4 AND number > ?5) AND ?3 = 0
     ORDER BY due_at, number LIMIT 100
 ) ORDER BY due_at, number"];
 
+const BROWSE: Call = Call::new("browse", Access::Read);
 const STATS: Call = Call::new("stats", Access::Read);
 
 pub(super) async fn list(database: &Database) -> Result<Vec<ListedQueue>> {
@@ -161,25 +175,54 @@ pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Op
     age.await
 }
 
+/// Visits the ready messages in the order of their delivery, and the others by their times. The parked ones come last.
 pub(super) async fn scan(database: &Database, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
-    scan_from(database, queue, i64::MIN, &mut visitor).await?;
-    scan_from(database, queue, PARKING, &mut visitor).await
-}
-
-/// Visits the parked messages, or the others.
-async fn scan_from(database: &Database, queue: &str, start: i64, visitor: &mut Visitor<'_>) -> Result<()> {
-    let name = Arc::<str>::from(queue);
-    let mut position = (start, i64::MIN);
     let statements = match visitor.part() {
         Part::Delayed => DELAYED,
         Part::InFlight => IN_FLIGHT,
         _ => READY,
     };
+    let has_urgent =
+        matches!(visitor.part(), Part::Ready) && scan_urgent(database, queue, &mut visitor).await?;
+    scan_range(database, queue, if has_urgent { OTHERS } else { statements }, 0, &mut visitor).await?;
+    scan_range(database, queue, statements, PARKING, &mut visitor).await
+}
+
+/// Visits the ready messages that have a priority. Returns false if the queue has no message with one.
+async fn scan_urgent(database: &Database, queue: &str, visitor: &mut Visitor<'_>) -> Result<bool> {
+    let name = queue.to_owned();
+    let find_highest = move |transaction: &mut Transaction<'_>| {
+        transaction.check_queue(BROWSE.operation, &name)?;
+        priorities::highest(transaction, &name)
+    };
+    let highest = database.run(BROWSE, find_highest).await?;
+    let mut level = highest;
+    while let Some(priority) = level.filter(|_| visitor.wanted() > 0) {
+        scan_range(database, queue, URGENT, priority, visitor).await?;
+        let name = queue.to_owned();
+        level = database
+            .run(BROWSE, move |transaction| priorities::next_below(transaction, &name, priority))
+            .await?;
+    }
+    Ok(highest.is_some())
+}
+
+/// Visits the messages of some statements, whose `?3` is `range`: a priority, or [`PARKING`] for the parked ones, or else 0.
+async fn scan_range(
+    database: &Database,
+    queue: &str,
+    statements: &'static [&str],
+    range: i64,
+    visitor: &mut Visitor<'_>,
+) -> Result<()> {
+    let name = Arc::<str>::from(queue);
+    let mut position = (if range == PARKING { PARKING } else { i64::MIN }, i64::MIN);
     loop {
         let (name, wanted) = (Arc::clone(&name), visitor.wanted());
-        let read =
-            move |transaction: &mut Transaction<'_>| page(transaction, statements, &name, position, wanted);
-        let rows = database.run(Call::new("browse", Access::Read), read).await?;
+        let read = move |transaction: &mut Transaction<'_>| {
+            page(transaction, statements, &name, range, position, wanted)
+        };
+        let rows = database.run(BROWSE, read).await?;
         let Some(last) = rows.last() else { return Ok(()) };
         position = (last.due_at, last.number);
         for row in rows {
@@ -193,21 +236,21 @@ fn page(
     transaction: &mut Transaction<'_>,
     statements: &[&str],
     queue: &str,
+    range: i64,
     (due_at, number): (i64, i64),
     wanted: usize,
 ) -> Outcome<Vec<Stored>> {
-    transaction.check_queue("browse", queue)?;
+    transaction.check_queue(BROWSE.operation, queue)?;
     let (mut page, mut bytes) = (Vec::new(), 0);
-    let shift = if due_at < PARKING { 0 } else { PARKING };
     for statement in statements {
         let mut select = transaction.prepare(statement)?;
-        let mut rows = select.query((queue, transaction.now, due_at, number, shift))?;
+        let mut rows = select.query((queue, transaction.now, range, due_at, number))?;
         while page.len() < wanted
             && bytes < Visitor::PAGE_BYTES
             && let Some(row) = rows.next()?
         {
             let stored = Stored::read(row)?;
-            if shift == 0 && stored.due_at >= PARKING {
+            if range != PARKING && stored.due_at >= PARKING {
                 break;
             }
             bytes += stored.size();

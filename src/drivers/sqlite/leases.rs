@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use rusqlite::Params;
 use tokio::sync::Notify;
 
 use super::database::Database;
@@ -11,6 +12,7 @@ use super::errors::{Failure, Outcome};
 use super::in_flight::{InFlight, Lease};
 use super::keyed::turns;
 use super::message::{Stored, Token, select_ready};
+use super::priorities::{self, select_urgent};
 use super::queues;
 use super::transaction::{Transaction, millis};
 use crate::backoff::Backoff;
@@ -26,6 +28,7 @@ use crate::source::LastKeyFacts;
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
 
 const READY: &str = select_ready!("due_at <= ?2");
+const URGENT: &str = select_urgent!("urgent.due_at <= ?2");
 const LEASE: &str =
     "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
 const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
@@ -54,6 +57,21 @@ pub(super) struct Source {
     pub(super) woken: Arc<Notify>,
     pub(super) keys: LastKeyFacts,
     in_flight: Mutex<InFlight>,
+}
+
+/// The messages that one fetch has leased so far.
+struct Batch {
+    request: Fetch,
+    delivery: i64,
+    messages: Vec<Stored>,
+    bytes: usize,
+}
+
+impl Batch {
+    fn has_room(&self) -> bool {
+        self.messages.len() < self.request.max
+            && (self.bytes < self.request.bytes || self.messages.is_empty())
+    }
 }
 
 /// An action in the form in which the worker carries it out.
@@ -157,7 +175,7 @@ impl Source {
         transaction.check_queue(operation, &self.queue)
     }
 
-    /// Leases the first ready messages. If there are none, the worker wakes this source when there may be one.
+    /// Leases the first ready messages, by priority. If there are none, the worker wakes this source when there may be one.
     pub(super) fn lease(
         &self,
         transaction: &mut Transaction<'_>,
@@ -173,21 +191,41 @@ impl Source {
             self.woken.notify_one();
             return Ok(Vec::new());
         }
-        let (mut found, mut bytes) = (Vec::new(), 0);
         self.in_flight().clean_up(SystemClock.now());
-        let mut running = Vec::new();
-        let mut select = transaction.prepare(READY)?;
-        let mut rows = select.query((queue, now))?;
-        while found.len() < request.max
-            && (bytes < request.bytes || found.is_empty())
+        let mut batch = Batch { request, delivery, messages: Vec::new(), bytes: 0 };
+        let mut level = priorities::highest(transaction, queue)?;
+        while let Some(priority) = level.filter(|_| batch.has_room()) {
+            self.fill(transaction, &mut batch, URGENT, (queue, now, priority))?;
+            level = priorities::next_below(transaction, queue, priority)?;
+        }
+        // If there is room, each ready message with a priority has a lease by now.
+        self.fill(transaction, &mut batch, READY, (queue, now))?;
+        if batch.messages.is_empty() {
+            transaction.waiters.add(transaction.connection, queue, &self.woken, now)?;
+        }
+        Ok(batch.messages)
+    }
+
+    /// Leases the messages that a statement selects, and adds them to the batch until that is full.
+    fn fill(
+        &self,
+        transaction: &Transaction<'_>,
+        batch: &mut Batch,
+        statement: &str,
+        values: impl Params,
+    ) -> Outcome<()> {
+        let (first, mut running) = (batch.messages.len(), Vec::new());
+        let mut select = transaction.prepare(statement)?;
+        let mut rows = select.query(values)?;
+        while batch.has_room()
             && let Some(row) = rows.next()?
         {
             let stored = Stored::read(row)?;
             if let Some(lease) = self.running_lease(transaction, &stored) {
                 running.push((stored.number, lease));
             } else {
-                bytes += stored.size();
-                found.push(stored);
+                batch.bytes += stored.size();
+                batch.messages.push(stored);
             }
         }
         drop(rows);
@@ -195,20 +233,17 @@ impl Source {
             self.extend(transaction, number, lease)?;
         }
         let mut insert = transaction.prepare(LEASE)?;
-        let lease = self.new_lease(transaction, delivery);
-        for stored in &found {
+        let lease = self.new_lease(transaction, batch.delivery);
+        for stored in &batch.messages[first..] {
             insert.execute((
                 stored.number,
-                delivery,
+                lease.delivery,
                 lease.stored_end,
                 stored.unsettled.saturating_add(1),
             ))?;
             self.in_flight().insert(stored.number, lease);
         }
-        if found.is_empty() {
-            transaction.waiters.add(transaction.connection, queue, &self.woken, now)?;
-        }
-        Ok(found)
+        Ok(())
     }
 
     pub(super) fn settle(

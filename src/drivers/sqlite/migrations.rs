@@ -35,14 +35,16 @@ migrations! {
     "3_stored_at", adds: "windlass_message_delayed", needs: "windlass_messages", is_required: false;
     "4_latest_only", adds: "windlass_latest_moved", needs: "windlass_notes", is_required: false;
     "5_delayed_latest_only", adds: "windlass_latest_delayed_parked", needs: "windlass_notes", is_required: false;
+    "6_priorities", adds: "windlass_publish.priority", needs: "windlass_messages", is_required: false;
 }
 
-fn has(connection: &Connection, name: &str) -> Outcome<bool> {
+/// Returns true if the file has a table, an index or a trigger with this name, or a column `table.column`.
+pub(super) fn has(connection: &Connection, name: &str) -> Outcome<bool> {
     Ok(match name.split_once('.') {
         Some(column) => {
             connection.prepare("SELECT 1 FROM pragma_table_info(?1) WHERE name = ?2")?.exists(column)?
         }
-        None => connection.prepare("SELECT 1 FROM sqlite_master WHERE name = ?1")?.exists([name])?,
+        None => connection.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = ?1")?.exists([name])?,
     })
 }
 
@@ -64,7 +66,7 @@ pub(super) fn apply(connection: &Connection) -> Outcome<()> {
     connection.execute_batch(SCHEMA)?;
     for step in STEPS {
         if step.is_pending(connection)? {
-            connection.execute_batch(&keyed::expand(step.script))?;
+            connection.execute_batch(&keyed::expand(step.script).replace("{SCHEMA}", SCHEMA))?;
         }
     }
     Ok(())

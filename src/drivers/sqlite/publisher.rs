@@ -6,11 +6,14 @@ use super::database::{Call, Database};
 use super::errors::Outcome;
 use super::jobs::Access;
 use super::keyed::{INSERT_PARKED, Settings};
+use super::priorities;
 use super::transaction::{Transaction, millis};
 use crate::broker::{Once, Publish, PublishOnce, Published};
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::queue::is_dead_letter_queue;
+use crate::source::DeadLetter;
 
 const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
@@ -34,6 +37,8 @@ struct NewRow {
     properties: Option<String>,
     delay: i64,
     has_key: bool,
+    /// The priority by which its queue sorts it.
+    priority: u8,
 }
 
 impl NewRow {
@@ -41,6 +46,7 @@ impl NewRow {
         Ok(Self {
             properties: json::write(&message)?,
             has_key: message.key().is_some(),
+            priority: message.priority_in_queue(),
             message,
             delay: millis(delay),
         })
@@ -48,7 +54,8 @@ impl NewRow {
 
     /// Adds a copy to each queue, or to none.
     fn insert(&self, transaction: &mut Transaction<'_>, queues: &[String]) -> Outcome<()> {
-        let Self { message, properties, delay, has_key } = self;
+        let Self { message, properties, delay, has_key, priority } = self;
+        let is_sorted = self.is_sorted(transaction)?;
         transaction.reserve(queues.len().saturating_mul(message.size() + ROW_BYTES))?;
         for queue in queues {
             transaction.follow_clock(queue)?;
@@ -57,9 +64,24 @@ impl NewRow {
             let insert = if is_parked { &INSERT_PARKED } else { INSERT };
             transaction
                 .execute(insert, (queue, due_at, delay, message.id(), properties, &**message.body()))?;
+            if is_sorted && !is_dead_letter_queue(queue) {
+                priorities::add(transaction, *priority)?;
+            }
             transaction.waiters.expect(queue, due_at);
         }
         Ok(())
+    }
+
+    /// Returns true if the message goes before others. Fails if the file would ignore the priority of a new one.
+    fn is_sorted(&self, transaction: &Transaction<'_>) -> Outcome<bool> {
+        if self.priority == 0 {
+            return Ok(false);
+        }
+        let is_possible = priorities::are_stored(transaction)?;
+        if !is_possible && !self.message.is_copy() && DeadLetter::of(&self.message).is_none() {
+            return Err(priorities::unsupported());
+        }
+        Ok(is_possible)
     }
 
     /// Adds the message and its key, unless the key is in use.
@@ -80,7 +102,25 @@ impl NewRow {
 
 pub(super) async fn publish(database: &Database, limit: Duration, request: Publish<'_>) -> Result<()> {
     let row = NewRow::new(request.message, request.delay.unwrap_or_default())?;
-    let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, request.queue.to_owned());
+    store(database, limit, request.queue, row).await
+}
+
+/// Like [`publish`]. But a dead letter that a command puts back goes behind all others, whatever its queue is called.
+pub(super) async fn republish(
+    database: &Database,
+    limit: Duration,
+    queue: &str,
+    message: Message,
+) -> Result<()> {
+    let mut row = NewRow::new(message, Duration::ZERO)?;
+    if DeadLetter::of(&row.message).is_some() {
+        row.priority = 0;
+    }
+    store(database, limit, queue, row).await
+}
+
+async fn store(database: &Database, limit: Duration, queue: &str, row: NewRow) -> Result<()> {
+    let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, queue.to_owned());
     let inserted = database.run_if_created(call, move |transaction| {
         transaction
             .has_queue(&queue)?

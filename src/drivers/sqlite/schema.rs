@@ -21,7 +21,7 @@ const OPEN: &str = "open";
 /// The wait for the write lock if the driver also runs without the migration.
 const BRIEF_WAIT: Duration = Duration::from_secs(1);
 
-const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` with write access to the file \
+pub(super) const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` with write access to the file \
                    (your services can keep running)";
 
 /// Returns the version of the tables, or 0 if the file has none.

@@ -7,12 +7,21 @@ use super::{PARKING, Settings, conversion, oldest_in_line};
 use crate::source::KeyFacts;
 use crate::sqlite::clock::TOLERANCE_MS;
 use crate::sqlite::errors::Outcome;
+use crate::sqlite::priorities;
 use crate::sqlite::transaction::Transaction;
 
-/// Reads twice as many as a fetch can cause.
+/// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
+const MAX_KEYS: usize = 2_000;
+
 const NOTES: &str = "
-SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2
-ORDER BY due_at, number LIMIT 2000";
+SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at, number";
+
+/// The parked messages with the priority `?3` that are due, in the form of notes.
+const URGENT: &str = "
+SELECT urgent.due_at, number, message_key FROM windlass_priorities AS urgent INDEXED BY windlass_priorities_due
+CROSS JOIN windlass_messages NOT INDEXED USING (number)
+WHERE urgent.queue = ?1 AND priority = ?3 AND urgent.due_at BETWEEN ?4 AND ?2 + ?4
+ORDER BY urgent.due_at, urgent.number";
 
 const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
 const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
@@ -39,6 +48,9 @@ const PROMOTE: &str = "
 UPDATE windlass_messages SET turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END)
 WHERE number = ?1";
 
+/// The time and the number of a message, and its key.
+type Note = (i64, i64, Value);
+
 /// Prepares a fetch. Returns the facts about the keys, and false if the fetch must wait for a conversion.
 pub(in crate::drivers::sqlite) fn promote(
     transaction: &mut Transaction<'_>,
@@ -51,10 +63,15 @@ pub(in crate::drivers::sqlite) fn promote(
     };
     while transaction.execute(FOLLOW_CLOCK, (queue, transaction.now, TOLERANCE_MS))? > 0 {}
     let mut select = transaction.prepare(NOTES)?;
-    let notes: Vec<(i64, i64, Value)> =
-        select.query_map((queue, transaction.now), read_note)?.collect::<rusqlite::Result<_>>()?;
+    let mut notes: Vec<Note> = select
+        .query_map((queue, transaction.now), read_note)?
+        .take(MAX_KEYS)
+        .collect::<rusqlite::Result<_>>()?;
     if let Some((due_at, number, _)) = notes.last() {
         transaction.execute(DELETE_NOTES, (queue, due_at, number))?;
+    }
+    if notes.len() == MAX_KEYS {
+        notes.extend(most_urgent(transaction, queue)?);
     }
     let mut update = transaction.prepare(PROMOTE)?;
     for (.., key) in &notes {
@@ -65,8 +82,22 @@ pub(in crate::drivers::sqlite) fn promote(
     Ok((KeyFacts::of_broker(max_per_key, oldest_in_line(transaction, queue)?.is_some()), true))
 }
 
+/// Returns the keys of the most urgent parked messages, which must not wait for a backlog of notes before their own.
+fn most_urgent(transaction: &Transaction<'_>, queue: &str) -> Outcome<Vec<Note>> {
+    let (mut notes, mut level) = (Vec::new(), priorities::highest(transaction, queue)?);
+    while let Some(priority) = level.filter(|_| notes.len() < MAX_KEYS) {
+        let mut select = transaction.prepare(URGENT)?;
+        let found = select.query_map((queue, transaction.now, priority, PARKING), read_note)?;
+        for note in found.take(MAX_KEYS - notes.len()) {
+            notes.push(note?);
+        }
+        level = priorities::next_below(transaction, queue, priority)?;
+    }
+    Ok(notes)
+}
+
 /// Reads a note. Another program can store a key that is no valid UTF-8, which must not stop the queue.
-fn read_note(row: &Row<'_>) -> rusqlite::Result<(i64, i64, Value)> {
+fn read_note(row: &Row<'_>) -> rusqlite::Result<Note> {
     let bytes = row.get_ref(2)?.as_bytes()?;
     let key =
         str::from_utf8(bytes).map_or_else(|_| Value::Blob(bytes.into()), |text| Value::Text(text.into()));

@@ -1,6 +1,7 @@
 -- Creates the queues of windlass. This script can run again. All times are milliseconds since the Unix epoch.
 --
--- Each program that opens the file must be able to read this schema, so it uses nothing that is newer than SQLite 3.8.
+-- Each program that opens the file must be able to read this schema, so it uses no syntax that is newer than SQLite 3.8.
+-- Only the programs that publish need the JSON functions.
 
 -- `PRAGMA user_version` belongs to the application.
 CREATE TABLE IF NOT EXISTS windlass_schema (version INTEGER PRIMARY KEY);
@@ -25,7 +26,7 @@ CREATE INDEX IF NOT EXISTS windlass_queues_topic ON windlass_queues (topic);
 CREATE TABLE IF NOT EXISTS windlass_messages (
     number INTEGER PRIMARY KEY AUTOINCREMENT,
     queue TEXT NOT NULL,
-    -- The earliest time of the next delivery. Messages are delivered in this order.
+    -- The earliest time of the next delivery. Messages with the same priority are delivered in this order.
     due_at INTEGER NOT NULL CHECK (typeof(due_at) = 'integer'),
     -- The part of `due_at` that is a delay. It shows if the clock was set back.
     delay INTEGER NOT NULL DEFAULT 0,
@@ -53,6 +54,17 @@ CREATE TABLE IF NOT EXISTS windlass_leases (
     -- The number of deliveries of this attempt that were not settled, including the current one.
     unsettled INTEGER NOT NULL
 );
+
+-- The messages that go before the others, because their header `windlass-priority` is above 0. Their publisher adds them.
+-- A trigger on each insert would slow down all publishes, and a new index on the messages would have to read them all.
+CREATE TABLE IF NOT EXISTS windlass_priorities (
+    number INTEGER PRIMARY KEY,
+    queue TEXT NOT NULL,
+    priority INTEGER NOT NULL,
+    -- A copy of that of the message.
+    due_at INTEGER NOT NULL
+);
+CREATE INDEX IF NOT EXISTS windlass_priorities_due ON windlass_priorities (queue, priority, due_at);
 
 -- The keys of `publish_once`.
 CREATE TABLE IF NOT EXISTS windlass_keys (
@@ -92,9 +104,24 @@ CREATE TRIGGER IF NOT EXISTS windlass_message_deleted AFTER DELETE ON windlass_m
     DELETE FROM windlass_leases WHERE number = old.number;
 END;
 
--- An insert into this view publishes a message in the transaction of the caller.
+CREATE TRIGGER IF NOT EXISTS windlass_priority_deleted AFTER DELETE ON windlass_messages BEGIN
+    DELETE FROM windlass_priorities WHERE number = old.number;
+END;
+
+-- Only a dead letter changes its queue. It keeps its header, and dead letters stay in the order of their arrival.
+CREATE TRIGGER IF NOT EXISTS windlass_priority_moved AFTER UPDATE OF queue ON windlass_messages WHEN old.queue != new.queue BEGIN
+    DELETE FROM windlass_priorities WHERE number = old.number;
+END;
+
+-- This reads the row again, because a trigger of a keyed queue may have changed it since.
+CREATE TRIGGER IF NOT EXISTS windlass_priority_delayed AFTER UPDATE OF due_at ON windlass_messages BEGIN
+    UPDATE windlass_priorities SET due_at = (SELECT due_at FROM windlass_messages WHERE number = new.number)
+    WHERE number = new.number;
+END;
+
+-- An insert into this view publishes a message in the transaction of the caller. `priority` replaces the header.
 CREATE VIEW IF NOT EXISTS windlass_publish AS
-SELECT queue, body, id, properties, 0.0 AS delay_seconds FROM windlass_messages WHERE 0;
+SELECT queue, body, id, properties, 0.0 AS delay_seconds, 0 AS priority FROM windlass_messages WHERE 0;
 CREATE TRIGGER IF NOT EXISTS windlass_published INSTEAD OF INSERT ON windlass_publish BEGIN
     SELECT RAISE(ABORT, 'windlass_publish: the queue does not exist; create it with `create_queue`')
     WHERE NOT EXISTS (
@@ -105,12 +132,43 @@ CREATE TRIGGER IF NOT EXISTS windlass_published INSTEAD OF INSERT ON windlass_pu
     SELECT RAISE(ABORT, 'windlass_publish: the body is NULL; pass a text or a blob') WHERE new.body IS NULL;
     SELECT RAISE(ABORT, 'windlass_publish: `delay_seconds` is no number; pass a number or NULL')
     WHERE new.delay_seconds != CAST(new.delay_seconds AS NUMERIC);
+    SELECT RAISE(ABORT, 'windlass_publish: `priority` is out of range; pass a whole number from 0 to 255, or NULL')
+    WHERE new.priority != CAST(new.priority AS INTEGER) OR CAST(new.priority AS INTEGER) NOT BETWEEN 0 AND 255;
+    SELECT RAISE(ABORT, 'windlass_publish: the header `windlass-priority` is not a priority; use a whole number from 0 to 255')
+    WHERE CASE WHEN new.priority IS NULL AND instr(new.properties, '"windlass-priority"') AND json_valid(CAST(new.properties AS TEXT)) THEN
+        json_type(CAST(new.properties AS TEXT), '$.headers."windlass-priority"') NOT IN ('integer', 'text')
+        OR json_extract(CAST(new.properties AS TEXT), '$.headers."windlass-priority"') GLOB '*[^0-9]*'
+        OR json_extract(CAST(new.properties AS TEXT), '$.headers."windlass-priority"') = ''
+        OR CAST(json_extract(CAST(new.properties AS TEXT), '$.headers."windlass-priority"') AS INTEGER) > 255
+    END;
     INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body)
     SELECT
         new.queue, CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER) + delay, delay,
         CASE typeof(new.id) WHEN 'null' THEN lower(hex(randomblob(16))) WHEN 'blob' THEN lower(hex(new.id)) ELSE new.id END,
-        new.properties, new.body
+        -- Invalid properties stay as they are, for the dead letter.
+        CASE
+            WHEN new.priority IS NULL OR NOT json_valid(CAST(coalesce(new.properties, '{}') AS TEXT)) THEN new.properties
+            WHEN json_type(CAST(new.properties AS TEXT)) NOT IN ('object', 'null') THEN new.properties
+            WHEN json_type(CAST(new.properties AS TEXT), '$.headers') NOT IN ('object', 'null') THEN new.properties
+            ELSE json_patch(
+                CAST(coalesce(new.properties, '{}') AS TEXT),
+                json_object('headers', json_object('windlass-priority', CAST(new.priority AS INTEGER)))
+            )
+        END,
+        new.body
     FROM (SELECT CAST(max(0, min(coalesce(new.delay_seconds, 0) * 1000, 946080000000)) AS INTEGER) AS delay);
+    -- In an outbox, the priority is for the destination.
+    INSERT INTO windlass_priorities (number, queue, priority, due_at)
+    SELECT number, queue, json_extract(CAST(properties AS TEXT), '$.headers."windlass-priority"'), due_at
+    FROM windlass_messages
+    WHERE (new.priority IS NOT NULL OR instr(new.properties, '"windlass-priority"')) AND new.queue NOT GLOB '*.dlq'
+        AND number = last_insert_rowid() AND CASE WHEN json_valid(CAST(properties AS TEXT)) THEN
+            CAST(json_extract(CAST(properties AS TEXT), '$.headers."windlass-priority"') AS INTEGER) > 0 AND coalesce(
+                json_extract(CAST(properties AS TEXT), '$.headers."windlass-to-queue"'),
+                json_extract(CAST(properties AS TEXT), '$.headers."windlass-to-topic"'),
+                json_extract(CAST(properties AS TEXT), '$.headers."windlass-to-exchange"')
+            ) IS NULL
+        END;
 END;
 
 -- If the clock was set back, earlier messages seem to come from the future, and the new one would overtake them.
@@ -129,7 +187,8 @@ END;
 
 -- An insert into this view does the same, unless the key is in use. It also deletes a few expired keys.
 CREATE VIEW IF NOT EXISTS windlass_publish_once AS
-SELECT queue, '' AS key, 0.0 AS window_seconds, body, id, properties, 0.0 AS delay_seconds FROM windlass_messages WHERE 0;
+SELECT queue, '' AS key, 0.0 AS window_seconds, body, id, properties, 0.0 AS delay_seconds, 0 AS priority
+FROM windlass_messages WHERE 0;
 CREATE TRIGGER IF NOT EXISTS windlass_published_once INSTEAD OF INSERT ON windlass_publish_once BEGIN
     SELECT RAISE(ABORT, 'windlass_publish_once: the key is empty or too long; use 1 to 1024 bytes')
     WHERE coalesce(length(CAST(new.key AS BLOB)), 0) NOT BETWEEN 1 AND 1024;
@@ -141,8 +200,8 @@ CREATE TRIGGER IF NOT EXISTS windlass_published_once INSTEAD OF INSERT ON windla
     DELETE FROM windlass_keys WHERE rowid IN (
         SELECT rowid FROM windlass_keys WHERE expires_at <= round((julianday('now') - 2440587.5) * 86400000) LIMIT 16
     );
-    INSERT INTO windlass_publish (queue, body, id, properties, delay_seconds)
-    SELECT new.queue, new.body, new.id, new.properties, new.delay_seconds
+    INSERT INTO windlass_publish (queue, body, id, properties, delay_seconds, priority)
+    SELECT new.queue, new.body, new.id, new.properties, new.delay_seconds, new.priority
     WHERE NOT EXISTS (SELECT 1 FROM windlass_keys WHERE queue = new.queue AND key = CAST(new.key AS TEXT));
     -- A conflict clause would not do, because that of the caller replaces it.
     INSERT INTO windlass_keys (queue, key, expires_at)
