@@ -2,6 +2,7 @@
 
 use super::Broker;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::message::Message;
 use crate::source::SourceOptions;
 
 /// A command that copies messages.
@@ -27,7 +28,8 @@ impl Broker {
     /// Empty if other programs see each copy as its producer sent it.
     ///
     /// Show them before you ask for a confirmation. A redrive, an import and a transfer also log each one as a warning
-    /// before they act, once per connection, with the target `windlass::caveats`.
+    /// before they act, once per connection, with the target `windlass::caveats`. If the broker has no priorities, they log
+    /// another one when they meet a message that has one.
     ///
     /// ```
     /// # async fn ask(broker: &windlass::Broker) {
@@ -81,6 +83,24 @@ impl Broker {
     ) -> Result<Vec<&'static str>> {
         let view = self.view(queue, options)?;
         self.call("find queue", |backend| backend.find_limits(view)).await
+    }
+
+    /// Returns the caveat for the copy of a message, if that has a priority which this broker ignores.
+    pub(crate) fn priority_caveat(&self, message: &Message) -> Option<String> {
+        (!self.0.facts.has_priorities && message.priority_in_queue() > 0).then(|| {
+            "urgent messages will not be delivered first, because this broker does not support priorities; they \
+             keep their priority in the header `windlass-priority`"
+                .into()
+        })
+    }
+
+    /// Returns a copy whose priority this broker can store, and logs its [caveat](Self::priority_caveat).
+    pub(crate) fn carry_priority(&self, copy: Message, queue: &str) -> Message {
+        let Some(priority) = copy.priority().filter(|priority| *priority > 0) else { return copy };
+        self.warn_of(Vec::from_iter(self.priority_caveat(&copy)), queue);
+        // Only RabbitMQ has a property for it.
+        let is_stored = self.system() == "rabbitmq" || copy.headers().get(Message::PRIORITY).is_some();
+        if is_stored { copy } else { copy.with_priority(priority) }
     }
 
     /// Logs the caveats that this connection has not logged yet.

@@ -20,7 +20,7 @@
 //! | `id`, `content_type`, `content_encoding`, `correlation_id` | text |
 //! | `route` | an object with `exchange` and `key` |
 //! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ |
-//! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter) |
+//! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter), and on other brokers the [priority](Message::with_priority) |
 //! | `body`, or `body_base64` | the body as text, or in Base64 if it is binary |
 //!
 //! | header | JSON |
@@ -225,14 +225,17 @@ impl Amqp {
     }
 }
 
-/// No other broker has these properties.
+/// No other broker has these properties, except for the priority.
 #[cfg(not(any(feature = "amqp10", feature = "rabbitmq")))]
 impl Amqp {
     fn of(_: &Message) -> Option<Self> {
         None
     }
 
-    fn add_to(message: Message, _: Self) -> Message {
-        message
+    fn add_to(message: Message, Self { priority, .. }: Self) -> Message {
+        match priority {
+            Some(priority @ 1..) if message.priority().is_none() => message.with_priority(priority),
+            _ => message,
+        }
     }
 }

@@ -394,7 +394,9 @@ impl Transfer {
         deliveries: mpsc::Receiver<Delivery>,
         progress: &mut Progress,
     ) -> Result<()> {
-        let split = |Delivery { message, receipt }| (round.copy_of(&message), (message, receipt));
+        let split = |Delivery { message, receipt }| {
+            (self.to.carry_priority(round.copy_of(&message), &self.destination), (message, receipt))
+        };
         let ack = |((message, receipt), copied): ((Message, Receipt), Result<()>)| match copied {
             Ok(()) => Either::Left(round.source.ack(receipt).map(Outcome::Copied)),
             Err(error) => {

@@ -54,6 +54,7 @@ const PUBLISH_HELP: &str = r#"JSON Lines:
     {"windlass_message": 1, "id": "m-1", "headers": {"windlass-key": "item-7"}, "body": "{\"item\": 7}"}
   Its other optional fields are content_type, content_encoding, correlation_id, route, amqp, and body_base64 for a
   binary body. A header is a JSON value, or a typed value such as {"$i32": 3} or {"$bytes": "AP8="}.
+  The header windlass-priority sets the priority of a line.
   On an SQS FIFO queue, set the header MessageGroupId as well.
 
 Latest-only messages:
@@ -209,6 +210,10 @@ pub(crate) struct Publish {
     /// Key to set on every message. Keyed queues use it for ordering and fairness
     #[arg(long)]
     pub(crate) key: Option<String>,
+
+    /// Priority to set on every message, from 0 to 255. Higher numbers are delivered first
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) priority: Option<u8>,
 
     /// Header to set on every message. Can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]

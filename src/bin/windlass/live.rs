@@ -204,9 +204,9 @@ fn list_in_flight(all: &[WaitingMessage], shown: &[Shown]) -> String {
             (None, Some(time)) => format!("at most {}", age_of(time)),
             (None, None) => "?".into(),
         };
-        [views::id(message), views::key(message), held, preview(shown)]
+        [views::id(message), views::key(message), views::priority(message), held, preview(shown)]
     });
-    sparse_table(&["key"], ["id", "key", "in flight for", "body"], rows)
+    sparse_table(&["key", "priority"], ["id", "key", "priority", "in flight for", "body"], rows)
 }
 
 fn age_of(time: SystemTime) -> String {
@@ -218,6 +218,7 @@ fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
         [
             views::id(message),
             views::key(message),
+            views::priority(message),
             if waiting.is_delayed { "delayed" } else { "ready" }.into(),
             due(waiting),
             message.attempt().to_string(),
@@ -225,7 +226,11 @@ fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
             preview(shown),
         ]
     });
-    sparse_table(&["key"], ["id", "key", "state", "due", "attempt", "last error", "body"], rows)
+    sparse_table(
+        &["key", "priority"],
+        ["id", "key", "priority", "state", "due", "attempt", "last error", "body"],
+        rows,
+    )
 }
 
 fn preview(shown: &Shown) -> String {

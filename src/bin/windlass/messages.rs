@@ -58,6 +58,7 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     message =
         command.headers.iter().fold(message, |message, (name, value)| message.with_header(name, &**value));
     message = command.key.iter().fold(message, Message::with_key);
+    message = command.priority.into_iter().fold(message, Message::with_priority);
     if serde_json::from_str::<IgnoredAny>(body).is_ok() {
         message = message.with_content_type("application/json");
     } else if body.is_empty() {
@@ -102,6 +103,7 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
     import = command.start_line.into_iter().fold(import, Import::start_line);
     import = command.headers.iter().fold(import, |import, (name, value)| import.header(name, &**value));
     import = command.key.iter().fold(import, Import::key);
+    import = command.priority.into_iter().fold(import, Import::priority);
     import = command.max_line_bytes.into_iter().fold(import, Import::max_line_bytes);
     import = command.delay.into_iter().fold(import, Import::delay);
     let input: Box<dyn AsyncRead + Unpin> = match file {

@@ -39,6 +39,11 @@ pub(crate) fn key(message: &Message) -> String {
     message.key().map_or("-".into(), |key| shorten(&key, 80))
 }
 
+/// Returns the priority as a cell of a table.
+pub(crate) fn priority(message: &Message) -> String {
+    message.priority().map_or("-".into(), |priority| priority.to_string())
+}
+
 /// Returns the kind by which `--kind` selects a dead letter.
 fn kind(message: &Message) -> Option<String> {
     let recorded = DeadLetter::of(message).and_then(|letter| letter.cause.kind().map(str::to_owned));
@@ -53,13 +58,18 @@ pub(crate) fn list(messages: &[Shown]) -> String {
         [
             id(message),
             key(message),
+            priority(message),
             kind(message).map_or("-".into(), |kind| shorten(&kind, 60)),
             cell(&|letter| shorten(&letter.cause.to_string(), 60)),
             cell(&|letter| letter.attempts.to_string()),
             cell(&|letter| age_of(Some(letter.at))),
         ]
     });
-    sparse_table(&["key", "kind"], ["id", "key", "kind", "cause", "attempts", "age"], rows)
+    sparse_table(
+        &["key", "priority", "kind"],
+        ["id", "key", "priority", "kind", "cause", "attempts", "age"],
+        rows,
+    )
 }
 
 /// Shows the facts, the headers and the body of each message. Those of a dead letter include its reason.
@@ -74,7 +84,8 @@ pub(crate) fn peek<'a>(
             let value = to_json_value(value);
             [name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
         });
-        let facts = facts.into_iter().chain(schema_facts(shown));
+        let priority = message.priority().map(|priority| ("priority", priority.to_string()));
+        let facts = facts.into_iter().chain(priority).chain(schema_facts(shown));
         let rows = Vec::from_iter(facts.map(|(name, value)| [name.into(), value]).chain(headers));
         let is_long = |text: &String| text.chars().nth(max_header).is_some();
         let are_headers_cut =
@@ -206,6 +217,9 @@ pub(crate) fn content_to_json(shown: &Shown) -> Value {
     }
     if let Some(key) = message.key() {
         json["key"] = key.into();
+    }
+    if let Some(priority) = message.priority() {
+        json["priority"] = priority.into();
     }
     match &shown.plain {
         Some(Ok(Plain { start, bytes })) => {

@@ -58,6 +58,7 @@ struct Found {
     has_kinds: bool,
     /// True if a row has a key.
     has_keys: bool,
+    has_priorities: bool,
     groups: Groups,
     rows: Vec<Row>,
     /// The positions of the rows among the matches.
@@ -99,6 +100,7 @@ struct Row {
     only: Selection,
     id: String,
     key: String,
+    priority: Option<u8>,
     kind: String,
     cause: String,
     error: String,
@@ -203,6 +205,7 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
         summary: breakdown.summary,
         has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
         has_keys: rows.iter().any(|row| !row.key.is_empty()),
+        has_priorities: rows.iter().any(|row| row.priority.is_some()),
         groups: Groups::new(&breakdown, Some(selection), now),
         rows,
         range,
@@ -236,6 +239,7 @@ impl Row {
             only: all.only(message),
             id: text::id(message, 60),
             key: start(&message.key().unwrap_or_default(), 60),
+            priority: message.priority(),
             kind: start(kind_of(message, letter).unwrap_or_default(), 60),
             cause: start(letter.map_or("unknown cause", |letter| letter.cause.code()), 128),
             error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),

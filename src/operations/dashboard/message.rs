@@ -50,6 +50,7 @@ impl MessagePage {
         let (decoded, key) = tokio::join!(app.records.body(message), app.records.key(message));
         let body = readable_body(message, MAX_BYTES);
         let properties = [
+            ("Priority", message.priority().map(|priority| priority.to_string())),
             ("Content type", message.content_type().map(Into::into)),
             ("Encoding", message.content_encoding().map(Into::into)),
             ("Correlation id", message.correlation_id().map(Into::into)),

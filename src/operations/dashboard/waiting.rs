@@ -51,6 +51,7 @@ impl WaitingPage {
 struct Found {
     rows: Vec<Row>,
     has_keys: bool,
+    has_priorities: bool,
     has_errors: bool,
     caveats: Vec<String>,
     range: String,
@@ -62,6 +63,7 @@ struct Row {
     url: String,
     id: String,
     key: String,
+    priority: Option<u8>,
     kind: String,
     body: String,
     error: String,
@@ -105,6 +107,7 @@ async fn find(app: &App, selection: &Selection) -> Result<Found> {
     Ok(Found {
         caveats: selection.waiting(&app.overview).caveats().await?,
         has_keys: rows.iter().any(|row| !row.key.is_empty()),
+        has_priorities: rows.iter().any(|row| row.priority.is_some()),
         has_errors: rows.iter().any(|row| !row.error.is_empty()),
         range: format!("{} to {}", number(skip.saturating_add(1)), number(position)),
         previous: (skip > 0).then(|| page(skip.min(position).saturating_sub(ROWS))),
@@ -182,6 +185,7 @@ impl Row {
             url: Selection { place: Some(*place), ..all.only(message) }.url("message"),
             id: text::id(message, 60),
             key: start(&message.key().unwrap_or_default(), 60),
+            priority: message.priority(),
             kind: start(message.kind().unwrap_or_default(), 60),
             body: preview(message),
             error: start(last_error.as_deref().unwrap_or_default(), 160),

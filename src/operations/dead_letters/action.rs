@@ -74,6 +74,7 @@ impl DeadLetters {
         if let Some(edit) = &self.edit {
             copy = edit.apply(copy.with_id_origin())?;
         }
+        let copy = self.broker.carry_priority(copy, queue);
         self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => error.with_fix(
                 format!("dead letters cannot be redriven to \"{queue}\", because no queue has that name"),

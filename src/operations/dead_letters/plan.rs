@@ -68,7 +68,11 @@ impl DeadLetters {
             let (mut tally, mut found) = (Tally::default(), HashSet::new());
             let (edit, mut decompresses, mut edited) =
                 (self.edit.as_ref().filter(|_| action == Action::Redrive), false, Ok(()));
+            let mut of_priority = None;
             let note = |message: Message, _| {
+                if action == Action::Redrive && of_priority.is_none() {
+                    of_priority = self.broker.priority_caveat(&message);
+                }
                 tally.add(&message);
                 scope.note(&message, || {
                     let time = now.duration_since(time_of_death(&message)?).unwrap_or_default();
@@ -87,6 +91,7 @@ impl DeadLetters {
                 (Some(Arc::new(found)), false);
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
             let mut caveats = self.caveats(action).await;
+            caveats.extend(of_priority);
             caveats.extend(decompresses.then(|| {
                 "the edited message will be redriven uncompressed, although \
                 the original was compressed"

@@ -76,6 +76,11 @@ impl Import {
         Self { key: Some(key.to_string()), ..self }
     }
 
+    /// Sets the [priority](Message::with_priority) of each message, also of one that was exported with another.
+    pub fn priority(self, priority: u8) -> Self {
+        self.header(Message::PRIORITY, i64::from(priority))
+    }
+
     /// Publishes each message [with a delay](Broker::publish_after).
     pub fn delay(self, delay: Duration) -> Self {
         Self { delay: Some(delay), ..self }
@@ -189,12 +194,16 @@ impl Import {
                 continue;
             }
             match self.message(&line) {
-                Ok(message) => {
+                Ok(mut message) => {
                     in_a_row = 0;
-                    if !message.is_copy() {
+                    if message.is_copy() {
+                        if !std::mem::replace(&mut has_copies, true) {
+                            self.broker
+                                .warn_of(self.broker.caveats(Copying::Import, &self.queue), &self.queue);
+                        }
+                        message = self.broker.carry_priority(message, &self.queue);
+                    } else {
                         lines.refuse_list(&line).await?;
-                    } else if !std::mem::replace(&mut has_copies, true) {
-                        self.broker.warn_of(self.broker.caveats(Copying::Import, &self.queue), &self.queue);
                     }
                     sender
                         .feed((message, number))
