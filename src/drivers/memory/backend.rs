@@ -115,6 +115,8 @@ impl Backend for Connection {
         let mut facts = BrokerFacts { system: BrokerKind::MEMORY.facts.system, ..self.kind().facts };
         // Unlike on RabbitMQ, dead letters stay in the order of their arrival.
         facts.live.sorts_by_priority = false;
+        // There is no `hold`, so a redrive takes dead letters with a source.
+        facts.live.has_dead_letters_in_place = false;
         facts
     }
 
@@ -396,9 +398,6 @@ impl Backend for Connection {
                 let queues = store.route(exchange, key, message.headers())?;
                 if queues.is_empty() {
                     return Err(Error::new(ErrorKind::Unroutable, "publish"));
-                }
-                if exchange.is_empty() {
-                    store.queue(key)?.check_priority(key, &message)?;
                 }
                 queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
                 store.publish_to_each(&queues, &message, now)
