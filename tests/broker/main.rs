@@ -28,6 +28,7 @@ mod live;
 mod once;
 mod options;
 mod overview;
+mod priorities;
 mod requests;
 mod routing;
 mod schemes;

@@ -19,6 +19,7 @@ mod mixed;
 mod once;
 mod opening;
 mod owners;
+mod priorities;
 mod processes;
 mod space;
 mod stored;

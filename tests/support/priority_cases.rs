@@ -1,16 +1,23 @@
 //! Tests of priorities for every broker that has them. [`priority_tests`] and [`keyed_priority_tests`] run them.
 //!
-//! They use only 5, 9 and no priority, which all of these brokers put in the same order. A broker sorts only what no source
+//! Those use only 5, 9 and no priority, which all of these brokers put in the same order. A broker sorts only what no source
 //! has prefetched, so each case fills its queue before it opens the source that checks the order.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::future::ready;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::TryStreamExt;
+use windlass::codec::Raw;
 use windlass::dead_letters::DeadLetters;
 use windlass::json_lines::{self, Import};
 use windlass::outbox::{Outbox, relay};
-use windlass::source::{Nack, Prefetch};
+use windlass::source::{Nack, Prefetch, SourceOptions};
 use windlass::transfer::Transfer;
-use windlass::{Broker, Message};
+use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
 
 use super::keyed_cases::{Trial, keyed};
 use super::wait::{receive, until, until_some};
@@ -280,4 +287,60 @@ pub async fn a_conversion_keeps_the_priorities(broker: &Broker) {
     let trial = Trial::open(broker, &backlog.queue).await;
     expect_in_order(&trial, &["b1", "a1"]).await;
     trial.expect([]).await;
+}
+
+/// For the brokers that have a level for each priority, and list their messages in the order of delivery.
+pub async fn all_levels_are_listed_and_delivered_in_their_order(broker: &Broker) {
+    let backlog = Backlog::new(broker).await;
+    let ids = Vec::from_iter((0..600).map(|number: usize| number.to_string()));
+    let priority = |number: usize| (number < 512).then(|| (number * 37 % 256) as u8);
+    let mut jobs = Vec::from_iter(ids.iter().enumerate().map(|(number, id)| (&**id, priority(number))));
+    let messages = Vec::from_iter(jobs.iter().map(|job| backlog.message(*job)));
+    broker.publish_all(&backlog.queue, messages).try_collect::<()>().await.unwrap();
+    jobs.sort_by_key(|(_, priority)| Reverse(priority.unwrap_or(0)));
+    assert_eq!(jobs_of(&broker.browse(&backlog.queue, 1_000).await.unwrap()), jobs);
+    backlog.drain(&jobs).await;
+}
+
+/// For the brokers whose dead letters stay in the order of their arrival.
+pub async fn dead_letters_do_not_sort_whatever_their_queue_is_called(broker: &Broker) {
+    let (backlog, parking) = (Backlog::new(broker).await, Backlog::new(broker).await);
+    assert_eq!(jobs_of(&backlog.dead_letter(&MIXED).await), MIXED);
+
+    let options = SourceOptions::default().with_dead_letter_queue(&parking.queue);
+    let source = broker.source_with(&backlog.queue, &options).await.unwrap();
+    for job in MIXED {
+        backlog.publish(&[job]).await;
+        source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    }
+    source.close().await.unwrap();
+    parking.drain(&MIXED).await;
+}
+
+/// For the same brokers. The dead letters that a redrive keeps, and those that fail again at once, must not overtake others.
+pub async fn a_redrive_reaches_each_dead_letter_once_while_urgent_ones_fail_again(broker: &Broker) {
+    const COUNT: usize = 1_200;
+    let (backlog, parking) = (Backlog::new(broker).await, Backlog::new(broker).await);
+    let options = SourceOptions::default().with_dead_letter_queue(&parking.queue);
+    let messages = (0..COUNT).map(|number| match number {
+        ..1_100 => Message::new("kept").with_priority(9),
+        1_100..1_150 => Message::new("chosen").with_priority(5),
+        _ => Message::new("chosen"),
+    });
+    broker.publish_all(&backlog.queue, messages).try_collect::<()>().await.unwrap();
+    let seen = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
+    let calls = Arc::clone(&seen);
+    let fail = move |_: Bytes, context: Context| {
+        *calls.lock().unwrap().entry(context.message().id().into()).or_default() += 1;
+        ready(Err::<(), _>(HandlerError::terminal("test")))
+    };
+    let source = broker.source_with(&backlog.queue, &options).await.unwrap();
+    let consumer = QueueConsumer::with_codec(source, Raw, fail).max_concurrent(64).start().unwrap();
+    parking.until_ready(COUNT).await;
+    let letters = DeadLetters::new(broker, &backlog.queue).options(options).body_contains("chosen");
+    let summary = letters.redrive().await.unwrap();
+    assert_eq!((summary.done, summary.kept), (100, 1_100));
+    parking.until_ready(COUNT).await;
+    consumer.stop().await;
+    assert_eq!(seen.lock().unwrap().values().filter(|calls| **calls == 2).count(), 100);
 }

@@ -29,6 +29,7 @@ mod moving;
 mod pages;
 mod parking;
 mod policies;
+mod priorities;
 mod program;
 mod rabbitmq;
 mod relay;
