@@ -445,7 +445,7 @@ impl Message {
     #[must_use]
     pub fn as_sent(&self) -> Self {
         let sent = Self {
-            content: self.clone().with_id_origin().content,
+            content: self.clone().with_id_origin().with_priority_as_header().content,
             metadata: None,
             retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,

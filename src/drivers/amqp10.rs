@@ -30,6 +30,7 @@ mod request;
 mod retention;
 mod sections;
 mod sender;
+mod sorting;
 mod spent;
 mod subscription;
 mod topic;

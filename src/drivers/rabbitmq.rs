@@ -43,6 +43,7 @@ mod renewal;
 mod replies;
 mod requeues;
 mod returns;
+mod sorting;
 mod subscription;
 mod tenure;
 mod topic;

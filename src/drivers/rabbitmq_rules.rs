@@ -8,6 +8,8 @@ mod delivery_limit;
 mod extent;
 mod history;
 pub(crate) mod late_returns;
+mod priority;
+pub(crate) mod priority_guard;
 mod properties;
 pub(crate) mod pushed;
 mod rabbitmqctl;
@@ -25,12 +27,11 @@ pub(crate) use self::delivery_limit::has_exceeded_limit;
 pub(crate) use self::extent::Extent;
 pub(crate) use self::history::{Death, add_history, route_headers};
 use self::history::{EXCHANGE, ROUTING_KEY};
-pub(crate) use self::properties::{
-    caveats, expiration_millis, publish_time, published_priority, withheld_headers,
-};
+pub(crate) use self::priority::published_priority;
+pub(crate) use self::properties::{caveats, expiration_millis, publish_time, withheld_headers};
 pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{HeaderValue, Headers};
+use crate::message::{HeaderValue, Headers, Message};
 use crate::queue::dead_letter_queue;
 
 /// The queue from which a message is received.
@@ -57,11 +58,10 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     exact.contains(&name) || name.starts_with("x-first-death-") || name.starts_with("x-last-death-")
 }
 
-/// Returns the headers to publish. The counts and the route are fields of the message, so they are left out.
+/// Returns the headers to publish. The counts, the route and the priority are published in their own forms.
 pub(crate) fn to_publish(headers: &Headers) -> impl Iterator<Item = (&str, &HeaderValue)> {
-    headers
-        .iter()
-        .filter(|(name, _)| ![ATTEMPT, UNSETTLED, EXCHANGE, ROUTING_KEY].contains(name) && !is_reserved(name))
+    let converted = [ATTEMPT, UNSETTLED, EXCHANGE, ROUTING_KEY, Message::PRIORITY];
+    headers.iter().filter(move |(name, _)| !converted.contains(name) && !is_reserved(name))
 }
 
 /// Returns the error for a queue that is silent, although its connection works.

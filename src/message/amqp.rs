@@ -32,7 +32,7 @@ pub struct Properties {
     pub app_id: Option<String>,
     /// The queue for the reply.
     pub reply_to: Option<String>,
-    /// The priority.
+    /// The priority. One from [`Message::with_priority`] takes precedence when publishing.
     pub priority: Option<u8>,
     /// The time of publishing, in seconds since the Unix epoch.
     pub timestamp: Option<u64>,
@@ -63,8 +63,7 @@ impl Properties {
         self
     }
 
-    /// Sets the priority. Higher numbers come first, in a quorum queue from RabbitMQ 4.0 on, and in a classic queue with the
-    /// argument `x-max-priority`.
+    /// Sets the priority, as [`Message::with_priority`] does.
     #[must_use]
     pub fn with_priority(mut self, priority: u8) -> Self {
         self.priority = Some(priority);

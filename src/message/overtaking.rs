@@ -21,10 +21,32 @@ pub(crate) const LOWEST_PRIORITY: u8 = 0;
 pub(crate) struct Placement {
     /// The [`Mark`] of the last command that has copied the message.
     pub(crate) mark: Option<String>,
-    /// True if the message is published with the lowest priority. It has its own again when it is received.
-    pub(crate) goes_last: bool,
-    /// True if the message had the lowest priority instead of its own in the queue from which it was received.
-    pub(crate) was_last: bool,
+    /// The rank with which the message is published.
+    pub(crate) next: Rank,
+    /// The rank that the message had in the queue from which it was received.
+    pub(crate) received: Rank,
+}
+
+/// The priority by which a queue sorts a message. With each rank, the message has its own again when it is received.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Rank {
+    #[default]
+    Own,
+    /// That of a message without a priority.
+    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
+    Plain,
+    /// The lowest.
+    Last,
+}
+
+impl Rank {
+    pub(crate) fn priority_of(self, message: &Message) -> Option<u8> {
+        match self {
+            Self::Own => message.priority(),
+            Self::Plain => None,
+            Self::Last => Some(LOWEST_PRIORITY),
+        }
+    }
 }
 
 /// The sign by which one command recognizes its copies, also after they have been retried or dead-lettered.
@@ -76,16 +98,23 @@ fn may_pass(later: Option<u8>, earlier: Option<u8>) -> bool {
 impl Message {
     /// Returns a copy that every type of queue delivers after the messages that it has already.
     pub(crate) fn behind_all(self) -> Self {
-        self.placed(|placement| placement.goes_last = true)
+        self.placed(|placement| placement.next = Rank::Last)
+    }
+
+    /// Returns a copy that a queue sorts like a message without a priority.
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+    pub(crate) fn unsorted(self) -> Self {
+        let mut properties = self.metadata::<Properties>().cloned().unwrap_or_default();
+        properties.for_copies.placement.next = Rank::Plain;
+        self.with_metadata(properties)
     }
 
     /// Returns the priority by which its queue has sorted a received message.
-    fn queued_priority(&self) -> Option<u8> {
-        let was_last = self.placement().is_some_and(|placement| placement.was_last);
-        if was_last { Some(LOWEST_PRIORITY) } else { self.priority() }
+    pub(crate) fn queued_priority(&self) -> Option<u8> {
+        self.placement().map(|placement| placement.received).unwrap_or_default().priority_of(self)
     }
 
-    fn placement(&self) -> Option<&Placement> {
+    pub(crate) fn placement(&self) -> Option<&Placement> {
         Some(&self.metadata::<Properties>()?.for_copies.placement)
     }
 

@@ -36,7 +36,7 @@ impl Message {
     /// Returns the [priority](Self::with_priority), if the publisher has set one.
     pub fn priority(&self) -> Option<u8> {
         match self.headers().get(Self::PRIORITY) {
-            Some(header) => read(header),
+            Some(header) => Self::read_priority(header),
             None => self.metadata::<Properties>()?.priority,
         }
     }
@@ -45,24 +45,40 @@ impl Message {
     ///
     /// The schemas of PostgreSQL and SQLite have the same rule, because any program can publish.
     pub(crate) fn priority_in_queue(&self) -> u8 {
-        self.priority().filter(|_| self.first_header(Self::DESTINATIONS).is_none()).unwrap_or(0)
+        self.priority().filter(|_| !self.is_in_outbox()).unwrap_or(0)
+    }
+
+    pub(crate) fn is_in_outbox(&self) -> bool {
+        self.first_header(Self::DESTINATIONS).is_some()
     }
 
     /// Refuses a priority header that was set to anything but a priority.
     pub(crate) fn check_priority_header(&self) -> Result<()> {
-        if self.headers().get(Self::PRIORITY).is_none_or(|header| read(header).is_some()) {
+        if self.headers().get(Self::PRIORITY).is_none_or(|header| Self::read_priority(header).is_some()) {
             return Ok(());
         }
         let text =
             format!("the header `{}` is not a priority; use a whole number from 0 to 255", Self::PRIORITY);
         Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
     }
-}
 
-/// The CLI and SQL can write a header as text.
-fn read(header: &HeaderValue) -> Option<u8> {
-    match header {
-        HeaderValue::Text(text) => text.parse().ok(),
-        number => number.as_i64()?.try_into().ok(),
+    /// Reads the header. The CLI and SQL can write it as text.
+    pub(crate) fn read_priority(header: &HeaderValue) -> Option<u8> {
+        match header {
+            HeaderValue::Text(text) => text.parse().ok(),
+            number => number.as_i64()?.try_into().ok(),
+        }
+    }
+
+    /// Copies the priority of a message from RabbitMQ into the header, so that it outlasts the properties.
+    ///
+    /// Some clients set 0 on every message, which needs no header.
+    pub(super) fn with_priority_as_header(self) -> Self {
+        match self.metadata::<Properties>().and_then(|properties| properties.priority) {
+            Some(priority @ 1..) if self.headers().get(Self::PRIORITY).is_none() => {
+                self.with_priority(priority)
+            }
+            _ => self,
+        }
     }
 }

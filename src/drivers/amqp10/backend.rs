@@ -16,6 +16,7 @@ use super::exclusive::{self, Claims, Exclusive};
 use super::in_order::InOrder;
 use super::management::{Exchange, Management};
 use super::publisher::Publisher;
+use super::sorting::Arguments;
 use super::subscription::{Purpose, Subscription};
 use super::topic::TopicExchange;
 use super::wait_queues::{self, Home};
@@ -25,6 +26,7 @@ use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
 use crate::drivers::publishing::gate::OnOutage;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
+use crate::drivers::rabbitmq_rules::priority_guard::{PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
 use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
 use crate::drivers::rabbitmq_rules::wait::{Way, WayBuilder};
@@ -42,6 +44,7 @@ pub(super) struct Amqp10Backend {
     claims: Arc<Claims>,
     restorer: Arc<Restorer>,
     ways: Arc<WayBuilder>,
+    priorities: PriorityGuard<Arguments>,
     restorer_task: Arc<AbortOnDropHandle<()>>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
@@ -56,6 +59,7 @@ impl Amqp10Backend {
         let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
         let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())));
         Self {
+            priorities: PriorityGuard::new(Arc::clone(&server.dialer)),
             server,
             publisher,
             claims,
@@ -93,6 +97,15 @@ impl Amqp10Backend {
         Amqp10Driver::new(subscription, Arc::clone(&self.publisher))
     }
 
+    async fn send(&self, queue: &str, message: Message) -> Result<()> {
+        if !message.is_copy() || !Way::is_needed(queue, &message) {
+            return self.publisher.publish(queue, &message).await;
+        }
+        let (home, way) =
+            (Home { server: &self.server, queue, owner: self.claims.slot(queue) }, Way::back_to(queue));
+        Box::pin(home.send(&self.ways, &self.publisher, queue, &way, &message, OnOutage::Wait)).await
+    }
+
     async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
         let view = View { queue: name, options: &SourceOptions::default() };
         let driver = self.driver(self.subscription(view, Purpose::Own(exclusive)));
@@ -121,12 +134,13 @@ impl Backend for Amqp10Backend {
 
     fn publish<'a>(&'a self, Publish { queue, message, .. }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if !message.is_copy() || !Way::is_needed(queue, &message) {
-                return self.publisher.publish(queue, &message).await;
+            if !needs_guard(queue, &message) {
+                return self.send(queue, message).await;
             }
-            let (home, way) =
-                (Home { server: &self.server, queue, owner: self.claims.slot(queue) }, Way::back_to(queue));
-            Box::pin(home.send(&self.ways, &self.publisher, queue, &way, &message, OnOutage::Wait)).await
+            let look =
+                |previous: Option<_>| Box::pin(Arguments::find(&self.server, queue, previous.is_none()));
+            let (limit, send) = (self.server.options.publish_limit, |message| self.send(queue, message));
+            Box::pin(self.priorities.publish(queue, message, limit, look, send)).await
         })
     }
 
@@ -189,6 +203,7 @@ impl Backend for Amqp10Backend {
                 node.delete(wait).await.map_err(|error| error.with_context("wait queue", wait))?;
             }
             self.restorer.forget_queue(queue).await;
+            self.priorities.forget(queue);
             match self.claims.take_link(queue) {
                 Some(link) => {
                     exclusive::delete(&self.server, "delete queue", link.close().await?, queue).await

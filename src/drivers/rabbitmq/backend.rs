@@ -21,7 +21,6 @@ use crate::broker::{
 };
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::facts::amqp::keyed::check_priority;
 use crate::drivers::contract::open_source;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
@@ -66,6 +65,13 @@ impl RabbitBackend {
     async fn count(&self, View { queue, options }: View<'_>) -> Result<Survey> {
         check_source("stats", queue, options)?;
         self.client.count("stats", queue).await.map(Survey::from)
+    }
+
+    async fn send(&self, queue: &str, message: Message, delay: Option<Duration>) -> Result<()> {
+        if delay.is_some() || message.is_copy() && Way::is_needed(queue, &message) {
+            return Box::pin(self.client.publish_on_way(queue, &message, delay.unwrap_or_default())).await;
+        }
+        self.client.publish(queue, &message).await
     }
 
     /// Runs `publish`. Declares an auto-delete exchange again if it has gone with its last binding.
@@ -148,12 +154,7 @@ impl Backend for RabbitBackend {
     fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check("publish", queue)?;
-            check_priority(queue, &message, || self.client.has_created_keyed(queue))?;
-            if delay.is_some() || message.is_copy() && Way::is_needed(queue, &message) {
-                return Box::pin(self.client.publish_on_way(queue, &message, delay.unwrap_or_default()))
-                    .await;
-            }
-            self.client.publish(queue, &message).await
+            self.client.guarded(queue, message, |message| self.send(queue, message, delay)).await
         })
     }
 
@@ -314,8 +315,9 @@ impl Backend for RabbitBackend {
                 return self.on_exchange(exchange, || publisher.request(target, &message)).await;
             }
             check("request", key)?;
-            check_priority(key, &message, || self.client.has_created_keyed(key))?;
-            publisher.request(Target::Queue(key), &message).await
+            let send =
+                |message: Message| async move { publisher.request(Target::Queue(key), &message).await };
+            self.client.guarded(key, message, send).await
         })
     }
 

@@ -95,13 +95,7 @@ impl Inspector<'_> {
         {
             return Ok(known.clone());
         }
-        let mut profile = Profile {
-            kind: Kind::Unknown,
-            counts_requeues: true,
-            is_other_product: false,
-            declaration,
-            version,
-        };
+        let mut profile = Profile { declaration, ..Profile::unknown(version) };
         match profile.text("x-queue-type") {
             Some("classic") => profile.kind = Kind::Classic,
             Some("quorum") => profile.kind = Kind::Quorum,

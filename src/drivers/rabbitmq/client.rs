@@ -18,8 +18,10 @@ use super::errors::{classify, explain_look_up, lacks_permission};
 use super::probes::Probes;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
+use super::sorting::Inspected;
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
+use crate::drivers::rabbitmq_rules::priority_guard::PriorityGuard;
 use crate::drivers::rabbitmq_rules::restorer::Restorer;
 use crate::drivers::rabbitmq_rules::risks::RiskLog;
 use crate::drivers::rabbitmq_rules::wait::WayBuilder;
@@ -47,6 +49,7 @@ pub(super) struct Client {
     /// True from the warning of one source that it cannot connect, until any source has a channel again.
     pub(super) has_logged_outage: AtomicBool,
     pub(super) ways: WayBuilder,
+    pub(super) priorities: PriorityGuard<Inspected>,
 }
 
 impl Client {

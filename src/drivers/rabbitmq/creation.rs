@@ -65,6 +65,7 @@ impl Client {
         })
         .await?;
         self.restorer.with_record(|record| record.keyed.insert(queue.to_owned()));
+        self.priorities.forget(queue);
         if is_verified { self.mark_keyed(CREATE, queue).await } else { Ok(()) }
     }
 
@@ -152,6 +153,7 @@ impl Client {
         self.accepted().remove(queue);
         self.restorer.forget_queue(queue).await;
         self.delete(queue).await?;
+        self.priorities.forget(queue);
         self.unmark_keyed(DELETE, queue).await
     }
 

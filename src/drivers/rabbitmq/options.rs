@@ -18,6 +18,7 @@ use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
 use crate::drivers::connecting::dialer::{Dialer, log_events};
 use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::rabbitmq_rules::priority_guard::PriorityGuard;
 use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
@@ -99,6 +100,7 @@ impl RabbitMq {
                 Arc::clone(&silent),
                 Arc::clone(&self.config),
             ));
+            let priorities = PriorityGuard::new(Arc::clone(&dialer));
             let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
             let client = Client {
                 consuming,
@@ -112,6 +114,7 @@ impl RabbitMq {
                 risks: Default::default(),
                 has_logged_outage: false.into(),
                 ways: Default::default(),
+                priorities,
             };
             Ok(super::broker(client).with_compression(self.endpoint.compression))
         })

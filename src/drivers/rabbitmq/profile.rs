@@ -37,6 +37,17 @@ pub(super) enum Kind {
 }
 
 impl Profile {
+    /// Returns the profile of a queue about which the broker has revealed nothing.
+    pub(super) fn unknown(version: Option<Version>) -> Self {
+        Self {
+            kind: Kind::Unknown,
+            counts_requeues: true,
+            is_other_product: false,
+            declaration: None,
+            version,
+        }
+    }
+
     /// Returns the profile of a queue that a source creates for itself.
     pub(super) fn exclusive(declaration: Declaration, version: Option<Version>) -> Self {
         Self {

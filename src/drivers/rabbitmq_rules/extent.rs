@@ -82,6 +82,7 @@ mod tests {
     fn a_message_that_was_put_behind_all_can_be_overtaken_by_its_own_priority() {
         let (mut properties, mut headers) = (Properties::default().with_priority(0), Headers::default());
         headers.insert("windlass-priority", "5");
+        headers.insert("windlass-copied-by", "a command");
         take_placement(&mut properties, &mut headers);
         assert_eq!(properties.priority, Some(5));
         let mut extent = Extent::new(1);

@@ -3,36 +3,24 @@
 use std::borrow::Cow;
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::priority::{priority_header, take_priority};
 use crate::broker::Copying;
 use crate::clock::{Clock, SystemClock};
 use crate::message::amqp::Properties;
-use crate::message::overtaking::LOWEST_PRIORITY;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
 
 /// The header with the [mark](crate::message::overtaking::Mark) of a command.
 const COPIED_BY: &str = "windlass-copied-by";
 
-/// The header with the priority of a message that was put behind all others, or `none`.
-const PRIORITY: &str = "windlass-priority";
-
-/// Returns the headers that stand for the properties which a copy cannot have.
+/// Returns the headers that stand for the properties which a message cannot have in its next queue.
 pub(crate) fn withheld_headers(message: &Message) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
-    message.metadata().into_iter().flat_map(|Properties { priority, for_copies: parts, .. }| {
+    let of_copy = message.metadata().into_iter().flat_map(|Properties { for_copies: parts, .. }| {
         let texts = [&parts.expiration, &parts.user_id, &parts.cluster_id];
         let named = Message::WITHHELD.into_iter().zip(texts).chain([(COPIED_BY, &parts.placement.mark)]);
-        let priority = parts.placement.goes_last.then(|| match priority {
-            Some(priority) => (PRIORITY, Cow::Owned(priority.to_string())),
-            None => (PRIORITY, Cow::Borrowed("none")),
-        });
-        named.filter_map(|(name, text)| Some((name, Cow::Borrowed(text.as_deref()?)))).chain(priority)
-    })
-}
-
-/// Returns the priority with which a message is published.
-pub(crate) fn published_priority(message: &Message) -> Option<u8> {
-    let Properties { priority, for_copies, .. } = message.metadata()?;
-    if for_copies.placement.goes_last { Some(LOWEST_PRIORITY) } else { *priority }
+        named.filter_map(|(name, text)| Some((name, Cow::Borrowed(text.as_deref()?))))
+    });
+    of_copy.chain(priority_header(message).map(|text| (Message::PRIORITY, Cow::Owned(text))))
 }
 
 /// Takes the mark of a received message out of its headers, and gives it back its own priority.
@@ -40,13 +28,7 @@ pub(super) fn take_placement(properties: &mut Properties, headers: &mut Headers)
     if let Some(HeaderValue::Text(mark)) = headers.remove(COPIED_BY) {
         properties.for_copies.placement.mark = Some(mark);
     }
-    // With any other priority, another program has published these headers again, and has made its own choice.
-    if let Some(HeaderValue::Text(own)) = headers.remove(PRIORITY)
-        && properties.priority == Some(LOWEST_PRIORITY)
-    {
-        properties.priority = own.parse().ok();
-        properties.for_copies.placement.was_last = true;
-    }
+    take_priority(properties, headers);
 }
 
 /// Moves the expiration of a dead letter or a delayed message into its header. After a redrive or a move, that timer would

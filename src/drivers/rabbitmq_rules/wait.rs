@@ -51,7 +51,11 @@ impl Group {
     /// from RabbitMQ 3, so that follows the same rule.
     #[cfg(feature = "rabbitmq")]
     pub(crate) fn for_message(message: &Message, version: Option<super::declaration::Version>) -> Self {
-        if message.priority() > Some(4) && version < Some([4, 3, 0]) {
+        use crate::drivers::contract::facts::amqp::priorities::Levels;
+
+        if Levels::TwoLevelQuorum.level_of(super::published_priority(message)) > 0
+            && version < Some([4, 3, 0])
+        {
             Self::HighPriority
         } else {
             Self::Usual

@@ -62,7 +62,7 @@ async fn dropping_a_publish_does_not_affect_the_others() {
 
 #[tokio::test]
 async fn properties_are_published_with_and_without_a_delay() {
-    let (_, broker) = broker_with("reply").await;
+    let broker = Foreign::new("reply", json!({"x-max-priority": 5})).await.connect(ALL).await;
     let mut properties = Properties::default();
     properties.reply_to = Some("answers".to_owned());
     properties.priority = Some(3);

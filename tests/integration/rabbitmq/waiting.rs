@@ -16,7 +16,7 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, ErrorKind, Message, MessageSource};
 
 use crate::foreign::{ALL, Foreign};
-use crate::support::rabbit::{Node, Raw};
+use crate::support::rabbit::{Node, Raw, Series};
 use crate::support::{Logs, log_to, receive, until, until_some};
 use crate::{broker_with, until_ready};
 
@@ -220,7 +220,11 @@ async fn a_thousand_random_delays_of_up_to_a_year_share_26_wait_queues() {
 #[ignore = "slow; see `tests/run long`"]
 async fn a_priority_holds_no_other_message_back() {
     const DELAY: Duration = Duration::from_secs(3);
-    let (_, broker) = broker_with("mixed").await;
+    let (node, broker) = broker_with("mixed").await;
+    if node.series() < Series(4, 0) {
+        let error = broker.publish_after("mixed", with_priority(5), DELAY).await.unwrap_err();
+        return assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    }
     let source = broker.source("mixed").await.unwrap();
     for priority in [5, 0] {
         broker.publish_after("mixed", with_priority(priority), DELAY).await.unwrap();
@@ -249,7 +253,8 @@ async fn emptying_and_deleting_a_queue_reach_its_delayed_messages_without_the_ma
     let (node, broker) = broker_with("doomed").await;
     let options = SourceOptions::default();
     Foreign::new("doomed.wait.5s", json!({})).await.fill(0..1, 1).await;
-    for message in [Message::new(""), with_priority(9)] {
+    let highest = if node.series() < Series(4, 0) { 0 } else { 9 };
+    for message in [Message::new(""), with_priority(highest)] {
         broker.publish_after("doomed", message, HOUR).await.unwrap();
     }
     for count in [2, 0] {

@@ -144,7 +144,8 @@ impl RabbitDriver {
             return;
         }
         for (message, _) in fetched.iter().filter(|(message, _)| message.key().is_some()) {
-            if message.priority() != *self.keys.first_priority.get_or_init(|| message.priority()) {
+            let priority = message.queued_priority();
+            if priority != *self.keys.first_priority.get_or_init(|| priority) {
                 self.keys.priority_warning.call_once(|| tracing::warn!(
                     target: LOG, queue = self.queue, id = message.id(),
                     "the messages of this keyed queue have different priorities, so the broker can reorder them; publish \

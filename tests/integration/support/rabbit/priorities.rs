@@ -18,9 +18,9 @@ use crate::until;
 
 /// Creates the tests. `scheme` is that of the driver.
 #[macro_export]
-macro_rules! priority_tests {
+macro_rules! sorted_dead_letter_tests {
     ($scheme:literal) => {
-        $crate::priority_tests! { $scheme:
+        $crate::sorted_dead_letter_tests! { $scheme:
             urgent_messages_that_fail_again_are_redriven_once,
             messages_without_a_priority_that_fail_again_are_redriven_once,
             urgent_messages_that_fail_again_are_moved_once,

@@ -32,11 +32,13 @@ impl Levels {
         match arguments.get("x-queue-type").and_then(HeaderValue::as_str) {
             Some("quorum") => Self::of_quorum_queue(release),
             Some("stream") => Self::Stream,
-            _ => {
-                let max = arguments.get("x-max-priority").and_then(HeaderValue::as_i64);
-                Self::Classic(max.and_then(|max| max.try_into().ok()).unwrap_or(0))
-            }
+            _ => Self::of_classic_queue(arguments),
         }
+    }
+
+    pub(crate) fn of_classic_queue(arguments: &Headers) -> Self {
+        let max = arguments.get("x-max-priority").and_then(HeaderValue::as_i64);
+        Self::Classic(max.and_then(|max| max.try_into().ok()).unwrap_or(0))
     }
 
     pub(crate) fn of_quorum_queue(release: Option<[u32; 3]>) -> Self {
