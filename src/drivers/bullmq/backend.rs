@@ -131,7 +131,9 @@ impl Backend for BullBackend {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let queue = self.destination(name).await?;
-            let mut command = queue.script(&scripts::PUBLISH);
+            let script =
+                if publisher::is_urgent(&message) { &scripts::PUBLISH_URGENT } else { &scripts::PUBLISH };
+            let mut command = queue.script(script);
             publisher::write(&mut command, &message, delay.unwrap_or_default())?;
             let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
             self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))

@@ -112,7 +112,10 @@ impl JobOptions {
         self
     }
 
-    /// Sets the priority, up to 2,097,151. Lower numbers come first. Default: 0, which is none, and precedes all others.
+    /// Sets BullMQ's own priority, up to 2,097,151. Lower numbers come first, but only after all jobs without one.
+    /// Default: 0, which is none.
+    ///
+    /// To let a job overtake the others, use [`Message::with_priority`] instead. A message cannot have both.
     pub fn with_priority(mut self, priority: u32) -> Self {
         self.priority = priority;
         self
@@ -166,10 +169,27 @@ pub(super) fn write_once(command: &mut Cmd, message: &Message, once: &Once) -> R
 }
 
 fn options(message: &Message, delay: Duration) -> Result<Value> {
-    match (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
-        Some(options) => Ok(options.into()),
-        None => message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay),
+    if let Some(mut options) = (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
+        // A copy is never refused, so one of its two priorities has to go.
+        if is_urgent(message) {
+            options.remove("priority");
+        }
+        return Ok(options.into());
     }
+    let options = message.metadata::<JobOptions>().cloned().unwrap_or_default();
+    if options.priority > 0 && is_urgent(message) {
+        return Err(invalid(
+            "the message has priorities from both `Message::with_priority`, which puts it before plain jobs, and \
+             `JobOptions::with_priority`, which puts it after them; remove one"
+                .to_owned(),
+        ));
+    }
+    options.to_json(delay)
+}
+
+/// Returns true if the job must overtake plain ones, as `urgent.lua` describes.
+pub(super) fn is_urgent(message: &Message) -> bool {
+    message.priority_in_queue() > 0
 }
 
 fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()> {
@@ -192,6 +212,9 @@ fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()>
     }
     command.arg(options.to_string());
     command.arg("windlass:id").arg(message.id());
+    if is_urgent(message) {
+        command.arg("priority").arg(-i16::from(message.priority_in_queue()));
+    }
     if !is_json {
         command.arg("windlass:base64").arg(1);
     }

@@ -18,27 +18,29 @@ scripts! {
     ACTIVE = "base" "active";
     ACTIVITY = "base" "activity";
     BROWSE = "base" "read" "browse";
-    CHANGE = "base" "queue" "flow" "change";
+    CHANGE = "base" "queue" "urgent" "flow" "change";
     COUNT = "base" "count";
-    DELETE = "base" "queue" "flow" "delete";
+    DELETE = "base" "queue" "urgent" "flow" "delete";
     EDIT = "base" "edit";
     FAILED_PAGE = "base" "failed_page";
     HOLD = "base" "read" "hold";
-    LIST = "base" "list";
+    LIST = "base" "queue" "urgent" "list";
     NOTE = "base" "queue" "note";
-    OLDEST = "base" "oldest";
-    PLAN = "base" "queue" "plan";
+    OLDEST = "base" "queue" "urgent" "oldest";
+    PLAN = "base" "queue" "urgent" "plan";
     PROBE = "probe";
+    // The server hashes the text of a script for each call, so plain jobs have a shorter one.
     PUBLISH = "base" "queue" "next_id" "publish";
-    PUBLISH_ONCE = "base" "queue" "next_id" "publish_once";
+    PUBLISH_ONCE = "base" "queue" "urgent" "next_id" "publish_once";
+    PUBLISH_URGENT = "base" "queue" "urgent" "next_id" "publish";
     REGISTER_SCHEDULE = "base" "register_schedule";
     SCHEDULERS = "base" "schedulers";
-    SETTLE = "base" "queue" "flow" "finish" "settle";
-    SETTLE_FAILED = "base" "read" "queue" "flow" "settle_failed";
-    TAKE = "base" "read" "queue" "take";
+    SETTLE = "base" "queue" "urgent" "flow" "finish" "settle";
+    SETTLE_FAILED = "base" "read" "queue" "urgent" "flow" "settle_failed";
+    TAKE = "base" "read" "queue" "urgent" "take";
 }
 
 /// Returns the scripts that run for each job or batch.
-pub(super) fn frequent() -> [&'static str; 5] {
-    [&NOTE, &PUBLISH, &PUBLISH_ONCE, &SETTLE, &TAKE]
+pub(super) fn frequent() -> [&'static str; 6] {
+    [&NOTE, &PUBLISH, &PUBLISH_ONCE, &PUBLISH_URGENT, &SETTLE, &TAKE]
 }

@@ -40,6 +40,7 @@ mod live;
 mod mixed;
 mod once;
 mod permissions;
+mod priorities;
 mod publishing;
 mod scenarios;
 mod schedulers;

@@ -9,6 +9,9 @@ end
 
 note_job(call('LRANGE', prefix .. 'wait', -1, -1)[1])
 note_job(call('LRANGE', prefix .. 'paused', -1, -1)[1])
+-- Urgent jobs must not hide a backlog.
+local queue = open(prefix)
+note_job(waiting_at(queue, #more_urgent_than(queue, 0) + 1))
 note_job(call('ZRANGE', prefix .. 'prioritized', 0, 0)[1])
 local due = call('ZRANGEBYSCORE', prefix .. 'delayed', '-inf', LAST_DUE, 'WITHSCORES', 'LIMIT', 0, 1)[2]
 if due then note(math.floor(due / TICK)) end

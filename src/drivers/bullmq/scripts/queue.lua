@@ -34,16 +34,20 @@ local function wake(queue)
   queue.is_awake = true
 end
 
+-- The score of a prioritized job is its priority, followed by 32 bits for the order within that.
+local LEVEL = 2 ^ 32
+
+-- Stores the id of a waiting job, as BullMQ does. `urgent.lua` extends this.
+local function place(queue, id, priority, goes_first)
+  if priority == 0 then return call(goes_first and 'RPUSH' or 'LPUSH', queue.ready, id) end
+  local number = goes_first and 0 or call('INCR', queue.prefix .. 'pc') % LEVEL
+  call('ZADD', queue.prefix .. 'prioritized', priority * LEVEL + number, id)
+end
+
 -- Puts a job before or behind the waiting ones of its priority. `previous` is its state so far, if it has one.
 local function enqueue(queue, id, goes_first, previous)
   wake(queue)
-  local priority = tonumber(call('HGET', queue.prefix .. id, 'priority')) or 0
-  if priority > 0 then
-    local place = goes_first and 0 or call('INCR', queue.prefix .. 'pc') % 2 ^ 32
-    call('ZADD', queue.prefix .. 'prioritized', priority * 2 ^ 32 + place, id)
-  else
-    call(goes_first and 'RPUSH' or 'LPUSH', queue.ready, id)
-  end
+  place(queue, id, tonumber(call('HGET', queue.prefix .. id, 'priority')) or 0, goes_first)
   if previous then emit(queue, 'waiting', 'jobId', id, 'prev', previous) else emit(queue, 'waiting', 'jobId', id) end
 end
 
@@ -55,10 +59,10 @@ end
 
 local function postpone(queue, id, delay)
   local delayed, due = queue.prefix .. 'delayed', now + math.floor(delay)
-  local place = math.min(call('ZCOUNT', delayed, due * TICK, (due + 1) * TICK - 1), TICK - 1)
+  local number = math.min(call('ZCOUNT', delayed, due * TICK, (due + 1) * TICK - 1), TICK - 1)
   -- An idle worker of BullMQ sleeps until the time in this marker.
   call('ZADD', queue.prefix .. 'marker', math.min(due, first_due(delayed) or due), '1')
-  call('ZADD', delayed, due * TICK + place, id)
+  call('ZADD', delayed, due * TICK + number, id)
   emit(queue, 'delayed', 'jobId', id, 'delay', due)
 end
 

@@ -31,9 +31,18 @@ local function enqueue_due()
   end
 end
 
--- Jobs without a priority come first.
+-- Returns true if an urgent job of the surplus outranks the first one in the list. Without a surplus, it looks only once.
+local has_surplus = true
+local function is_surplus_next()
+  if not has_surplus then return false end
+  local rank = rank_at(call('ZRANGE', prefix .. 'prioritized', 0, 0, 'WITHSCORES')[2])
+  has_surplus = rank < 0
+  return has_surplus and rank < rank_of(queue, waiting_at(queue, 1))
+end
+
+-- Urgent jobs come first, then plain ones, and then those with a priority of BullMQ.
 local function pop()
-  local id = call('RPOPLPUSH', prefix .. 'wait', active)
+  local id = not is_surplus_next() and call('RPOPLPUSH', prefix .. 'wait', active)
   if id then return id end
   id = call('ZPOPMIN', prefix .. 'prioritized')[1]
   if id then call('LPUSH', active, id) end
