@@ -65,6 +65,7 @@ impl Properties {
 
     /// Sets the priority, as [`Message::with_priority`] does.
     #[must_use]
+    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
     pub fn with_priority(mut self, priority: u8) -> Self {
         self.priority = Some(priority);
         self

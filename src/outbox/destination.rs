@@ -134,8 +134,11 @@ impl Destination {
 
 /// Stores whether the key of a message in an outbox is also its group. Leaves any other message as it is.
 pub(crate) fn note_group(message: Message) -> Message {
-    let is_in_outbox = Message::DESTINATIONS.iter().any(|name| message.headers().get(name).is_some());
-    if is_in_outbox && message.is_grouped_by_key() { message.with_header(GROUPED, true) } else { message }
+    if message.is_in_outbox() && message.is_grouped_by_key() {
+        message.with_header(GROUPED, true)
+    } else {
+        message
+    }
 }
 
 fn is_set(message: &Message, header: &str) -> bool {
