@@ -1,16 +1,12 @@
 //! Runs the fixed handlers of `docs/once.md` in crash tests. Its doctests run only the first, faulty one.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
 
 use rusqlite::{Connection, Transaction};
-use windlass::broker::Once;
-use windlass::clock::ControlledClock;
 use windlass::consumer::default_on_result;
 use windlass::crash_test::{CrashTest, Queues, point};
 use windlass::handler::{Forward, WithState};
 use windlass::inbox::Inbox;
-use windlass::memory::MemoryBroker;
 use windlass::{Broker, Context, QueueConsumer};
 
 use crate::support::sized;
@@ -99,7 +95,7 @@ fn compact(code: &str) -> String {
 #[test]
 fn the_code_of_the_guide_is_in_this_file() {
     let blocks = Vec::from_iter(GUIDE.split("```rust\n").skip(1));
-    assert_eq!(blocks.len(), 3);
+    assert_eq!(blocks.len(), 2);
     for block in blocks {
         let block = block.split("```").next().unwrap();
         assert!(compact(include_str!("guide.rs")).contains(&compact(block)), "{block}");
@@ -141,6 +137,7 @@ mod with_inbox {
 mod with_outbox {
     use windlass::inbox::Inbox;
     use windlass::outbox::Outbox;
+    use windlass::transaction::PublishExt;
 
     const INBOX: Inbox = Inbox::new("billing");
     const OUTBOX: Outbox = Outbox::new("outbox");
@@ -156,8 +153,7 @@ mod with_outbox {
         sql.execute("UPDATE account SET balance = balance - ?1", [cents])?;
 
         let message = context.carry("paid".into()).with_key("account-7");
-        let receipt = OUTBOX.row("receipts", message)?;
-        sql.execute(Outbox::SQLITE, (receipt.queue(), receipt.body(), receipt.id(), receipt.properties()))?;
+        sql.publish(OUTBOX.row("receipts", message)?)?;
         Ok(())
     }
 
@@ -170,29 +166,4 @@ mod with_outbox {
             })
             .await;
     }
-}
-
-/// Publishes the job for the next 03:00 UTC, unless another call has done so.
-async fn plan_report(broker: &Broker) -> anyhow::Result<()> {
-    const DAY: u64 = 24 * 3_600;
-    let since_three = broker.clock().wall().duration_since(UNIX_EPOCH)?.as_secs() - 3 * 3_600;
-    let day = since_three / DAY + 1;
-    let delay = DAY - since_three % DAY;
-    let once = Once::new(format!("report-{day}"), Duration::from_secs(2 * DAY));
-    broker.publish_once("reports", day.to_string(), once.with_delay(Duration::from_secs(delay))).await?;
-    Ok(())
-}
-
-#[tokio::test]
-async fn three_replicas_plan_one_report_for_each_night() {
-    let clock = ControlledClock::new();
-    let memory = MemoryBroker::with_clock(clock.clone());
-    let reports = memory.queue("reports");
-    for _hour in 0..5 * 24 {
-        for _replica in 0..3 {
-            plan_report(&memory.broker()).await.unwrap();
-        }
-        clock.advance(Duration::from_secs(3_600)).await;
-    }
-    assert_eq!(reports.stats().ready, 5);
 }

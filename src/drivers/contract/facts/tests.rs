@@ -19,6 +19,7 @@ fn row(kind: &BrokerKind) -> String {
     let has_keys = |queue| (facts.check_window)(queue, Duration::from_secs(300)).is_ok();
     let cells: [&str; _] = [
         &format!("`{}`", kind.feature),
+        yes(facts.has_priorities),
         if delays(900) && !delays(901) { "15 minutes" } else { yes(delays(365 * 86_400)) },
         if has_keys("orders.fifo") && !has_keys("orders") { "FIFO" } else { yes(has_keys("orders")) },
         yes(kind.has_latest_only),
