@@ -13,6 +13,7 @@ mod checks;
 mod connection;
 mod driver;
 mod errors;
+mod fetch;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod head;
@@ -27,6 +28,7 @@ mod options;
 mod policies;
 mod pool;
 mod prepared;
+mod priorities;
 mod progress;
 mod publisher;
 mod queues;

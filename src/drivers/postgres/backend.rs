@@ -15,6 +15,7 @@ use super::member::Watchers;
 use super::notifier::Notifier;
 use super::once::OncePublisher;
 use super::options::Options;
+use super::priorities::{Admission, Priorities};
 use super::publisher::{Broadcaster, NewRow, Publisher};
 use super::registry::PostgresRegistry;
 use super::server::Server;
@@ -49,6 +50,7 @@ struct PostgresBackend {
     batcher: Batcher<Publisher>,
     broadcasts: Batcher<Broadcaster>,
     once: OncePublisher,
+    admission: Admission,
     limits: Limits,
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
@@ -80,7 +82,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
             opened => Ok(opened),
         }
     };
-    server.dialer.start(open).await??;
+    let opened = server.dialer.start(open).await??;
     let notifier = Arc::new(Notifier::default());
     let publisher = Publisher {
         connection: Arc::clone(&connection),
@@ -94,6 +96,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
         broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
         once: OncePublisher::new(&server, publisher.clone()),
+        admission: Admission::new(opened.lacks_priority_index),
         limits: Limits::new(&server),
         retention,
         batcher: Batcher::new(publisher, limit),
@@ -120,6 +123,7 @@ impl PostgresBackend {
             bookmark: (access.dead_letters == queue).then(Bookmark::default),
             access,
             surveyor: Surveyor::default(),
+            priorities: Priorities::default(),
             empty_fetches: 0.into(),
             row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
@@ -175,6 +179,7 @@ impl Backend for PostgresBackend {
 
     fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            self.admission.check(&self.connection, "publish", &message).await?;
             let published =
                 self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
             published.inspect_err(|error| self.sweep_after(error))
@@ -186,11 +191,15 @@ impl Backend for PostgresBackend {
     }
 
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
-        Box::pin(async move { self.once.publish(request).await.inspect_err(|error| self.sweep_after(error)) })
+        Box::pin(async move {
+            self.admission.check(&self.connection, "publish once", &request.message).await?;
+            self.once.publish(request).await.inspect_err(|error| self.sweep_after(error))
+        })
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            self.admission.check(&self.connection, "broadcast", &message).await?;
             let send =
                 async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
             match send(message.clone()).await {
@@ -288,8 +297,8 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn scan<'a>(&'a self, View { queue, .. }: View<'a>, visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(browse::scan(&self.connection, queue, visitor))
+    fn scan<'a>(&'a self, view: View<'a>, visitor: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(browse::scan(&self.connection, view, visitor))
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {

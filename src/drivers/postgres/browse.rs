@@ -10,9 +10,10 @@ use super::connection::Connection;
 use super::keyed::{self, PARKING};
 use super::message::read;
 use super::policies::{self, without_policy};
+use super::priorities::{Index, levels, priority, with_priority};
 use super::queues::{is_missing, live_queues, name_missing};
 use super::{bookmark, progress};
-use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Remark, Survey, Visitor};
+use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Remark, Survey, View, Visitor};
 use crate::error::Result;
 use crate::queue::missing;
 
@@ -43,25 +44,43 @@ SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FR
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
 /// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes. They are parked by `$6`
-/// seconds, and come before the time `$7`.
+/// seconds, and come before the time `$7`. The column `is_listed` is true for a message that an earlier page has had.
 macro_rules! page {
-    ($condition:literal) => {
+    ($($condition:expr),+; is_listed: $is_listed:expr) => {
         concat!("
 SELECT
     number, delivery, attempt, unsettled, id, body, properties::text, date_part('epoch', due_at) - $6 AS ready_at,
-    to_json(due_at) #>> '{}' AS position, ", without_policy!("{windlass.messages}", "{r}"), "
+    to_json(due_at) #>> '{}' AS position, ", $is_listed, " AS is_listed, ", without_policy!("{windlass.messages}", "{r}"), "
 FROM ", live_queues!(), " LEFT JOIN (
     SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
     FROM windlass.messages
-    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= to_timestamp($7) AND ", $condition, "
+    WHERE ", $($condition, " AND ",)+ "(due_at, number) > ($3::timestamptz, $4) AND due_at <= to_timestamp($7)
     ORDER BY due_at, number LIMIT $2
 ) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number")
     };
 }
 
-const READY: &str = page!("due_at <= now() + make_interval(secs => $6) AND leased_until <= now()");
-const IN_FLIGHT: &str = page!("due_at <= now() + make_interval(secs => $6) AND leased_until > now()");
-const DELAYED: &str = page!("due_at > now() + make_interval(secs => $6)");
+macro_rules! is_due {
+    () => {
+        "due_at <= now() + make_interval(secs => $6)"
+    };
+}
+
+/// `$8` has the priorities that are already listed. Leaving them out here could read a whole queue in one statement.
+const READY: &str = page!(
+    "queue = $1", is_due!(), "leased_until <= now()";
+    is_listed: concat!("cardinality($8) > 0 AND (", priority!(), " = ANY($8)) IS TRUE")
+);
+/// Returns the messages of the priority `$9`.
+const READY_AT_LEVEL: &str =
+    page!(with_priority!("= $9"), is_due!(), "leased_until <= now()"; is_listed: "false");
+const IN_FLIGHT: &str = page!("queue = $1", is_due!(), "leased_until > now()"; is_listed: "false");
+const DELAYED: &str = page!("queue = $1", "due_at > now() + make_interval(secs => $6)"; is_listed: "false");
+
+const LEVELS: &str = concat!("WITH ", levels!(), " SELECT level FROM levels WHERE head_due_at <= now()");
+
+/// The smallest page behind one whose messages were all listed before.
+const SKIPPING_PAGE: usize = 1_000;
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {
@@ -125,47 +144,82 @@ pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Resul
     Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(row.get(0)).ok()))
 }
 
-pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
-    if !keyed::Settings::read(connection, "browse", queue).await?.needs_promotion() {
-        return scan_range(connection, queue, 0.0..f64::INFINITY, &mut visitor).await;
+/// Visits the ready messages of each priority, then the other messages, and last those that wait for their key.
+pub(super) async fn scan(
+    connection: &Connection,
+    View { queue, options }: View<'_>,
+    mut visitor: Visitor<'_>,
+) -> Result<()> {
+    let has_keys = keyed::Settings::read(connection, "browse", queue).await?.needs_promotion();
+    let (page, levels) = match visitor.part() {
+        Part::Delayed => (DELAYED, Vec::new()),
+        Part::InFlight => (IN_FLIGHT, Vec::new()),
+        _ if options.dead_letters_of(queue) == queue => (READY, Vec::new()),
+        _ => (READY, ready_levels(connection, queue).await?),
+    };
+    let end = if has_keys { PARKING.as_secs_f64() - 1.0 } else { f64::INFINITY };
+    let unparked = Section { page, times: 0.0..end, level: None, listed_levels: &levels };
+    for level in &levels {
+        let section = Section { page: READY_AT_LEVEL, level: Some(*level), ..unparked.clone() };
+        section.scan(connection, queue, &mut visitor).await?;
     }
-    scan_range(connection, queue, 0.0..PARKING.as_secs_f64() - 1.0, &mut visitor).await?;
-    scan_range(connection, queue, PARKING.as_secs_f64()..f64::INFINITY, &mut visitor).await
+    unparked.scan(connection, queue, &mut visitor).await?;
+    if has_keys {
+        let parked = Section { times: PARKING.as_secs_f64()..f64::INFINITY, listed_levels: &[], ..unparked };
+        parked.scan(connection, queue, &mut visitor).await?;
+    }
+    Ok(())
 }
 
-/// Visits the parked messages, or the others. `times` are seconds since the Unix epoch.
-async fn scan_range(
-    connection: &Connection,
-    queue: &str,
+/// Returns the priorities that have a ready message, from the highest one down.
+async fn ready_levels(connection: &Connection, queue: &str) -> Result<Vec<i32>> {
+    if Index::read(connection, "browse").await? != Index::Searchable {
+        return Ok(Vec::new());
+    }
+    let rows = connection.query("browse", LEVELS, &[(&queue, Type::TEXT)]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+/// The messages that one statement lists, in the order of their times.
+#[derive(Clone)]
+struct Section<'a> {
+    page: &'static str,
+    /// Seconds since the Unix epoch, which select the parked messages or the others.
     times: Range<f64>,
-    visitor: &mut Visitor<'_>,
-) -> Result<()> {
-    let (mut due_at, mut number) =
-        if times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { bookmark::start() };
-    let page = match visitor.part() {
-        Part::Delayed => DELAYED,
-        Part::InFlight => IN_FLIGHT,
-        _ => READY,
-    };
-    loop {
-        let wanted = visitor.wanted();
-        let values = [
-            (&queue as _, Type::TEXT),
-            (&(wanted as i64) as _, Type::INT8),
-            (&due_at as _, Type::TEXT),
-            (&number as _, Type::INT8),
-            (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
-            (&times.start as _, Type::FLOAT8),
-            (&times.end as _, Type::FLOAT8),
-        ];
-        let rows = connection.query("browse", page, &values).await.map_err(name_missing(queue))?;
-        rows.first().map_or(Ok(()), |row| policies::check("browse", row))?;
-        let messages = read("browse", &rows, queue)?;
-        messages
-            .into_iter()
-            .for_each(|(message, token)| visitor.visit_at(message, Key::Number(token.number)));
-        let next = rows.last().filter(|_| visitor.wanted() > 0).and_then(bookmark::position_of);
-        let Some(next) = next else { return Ok(()) };
-        (due_at, number) = next;
+    level: Option<i32>,
+    listed_levels: &'a [i32],
+}
+
+impl Section<'_> {
+    async fn scan(&self, connection: &Connection, queue: &str, visitor: &mut Visitor<'_>) -> Result<()> {
+        let (mut due_at, mut number) =
+            if self.times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { bookmark::start() };
+        let mut smallest_page = 0;
+        while visitor.wanted() > 0 {
+            let wanted = visitor.wanted().max(smallest_page);
+            let values = [
+                (&queue as _, Type::TEXT),
+                (&(wanted as i64) as _, Type::INT8),
+                (&due_at as _, Type::TEXT),
+                (&number as _, Type::INT8),
+                (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
+                (&self.times.start as _, Type::FLOAT8),
+                (&self.times.end as _, Type::FLOAT8),
+                (&self.listed_levels as _, Type::INT4_ARRAY),
+                (&self.level as _, Type::INT4),
+            ];
+            let rows = connection.query("browse", self.page, &values).await.map_err(name_missing(queue))?;
+            rows.first().map_or(Ok(()), |row| policies::check("browse", row))?;
+            smallest_page = SKIPPING_PAGE;
+            for ((message, token), row) in read("browse", &rows, queue)?.into_iter().zip(&rows) {
+                if !row.get::<_, bool>("is_listed") {
+                    visitor.visit_at(message, Key::Number(token.number));
+                    smallest_page = 0;
+                }
+            }
+            let Some(next) = rows.last().and_then(bookmark::position_of) else { break };
+            (due_at, number) = next;
+        }
+        Ok(())
     }
 }

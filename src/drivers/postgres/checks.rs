@@ -11,6 +11,7 @@ use super::connection::Connection;
 use super::driver::Access;
 use super::head::{Head, Pace};
 use super::policies::{hidden_rows, without_policy};
+use super::priorities::{Index, index_columns};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
@@ -28,6 +29,8 @@ const OLD: i64 = 5;
 const INSPECT: &str = concat!(
     "SELECT ",
     row_key_columns!(),
+    ", ",
+    index_columns!(),
     ",
     concat_ws(', ',
         CASE WHEN NOT has_any_column_privilege('windlass.messages', 'SELECT') THEN 'SELECT' END,
@@ -80,8 +83,12 @@ pub(super) struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    /// Returns an error if a source could not receive or settle messages. Otherwise, returns the key for its statements.
-    pub(super) async fn check_access(&self, access: &Access, findings: &mut Findings) -> Result<RowKey> {
+    /// Returns an error if a source could not receive or settle messages. Otherwise, returns what its statements can use.
+    pub(super) async fn check_access(
+        &self,
+        access: &Access,
+        findings: &mut Findings,
+    ) -> Result<(RowKey, Index)> {
         let Self { connection, look: Look { operation, is_first }, queue } = *self;
         let Access { dead_letters, is_chosen, discards, is_owner } = access;
         let values = [(&queue as _, Type::TEXT), (dead_letters as _, Type::TEXT)];
@@ -102,7 +109,7 @@ impl Checks<'_> {
                         .to_owned()
                 }
                 ("", _) if *discards || is("has_dead_letters") || is("may_create") && !is_chosen => {
-                    return Ok(choose_key(found, findings));
+                    return Ok((choose_key(found, findings), Index::of(found)));
                 }
                 // A source that is open goes on, because only its dead letters fail.
                 ("", _) if !is_chosen || !is_first => {
@@ -112,7 +119,7 @@ impl Checks<'_> {
                          `windlass.queues`"
                     );
                     findings.warn("dead-letter queue", text);
-                    return Ok(choose_key(found, findings));
+                    return Ok((choose_key(found, findings), Index::of(found)));
                 }
                 ("", _) => return Err(missing(operation, dead_letters)),
                 (grants, _) => {

@@ -16,14 +16,16 @@ use tokio_postgres::types::Type;
 use super::bookmark::{self, Bookmark};
 use super::checks::Checks;
 use super::connection::Connection;
+use super::fetch::Request;
 use super::head::{Head, Surveyor};
 use super::keyed::{self, Promotion};
 use super::member::Member;
 use super::message::{Token, properties, read};
 use super::once::remove_expired_keys;
-use super::pool::{FETCHING, SETTLING, closed};
+use super::pool::{SETTLING, closed};
+use super::priorities::{self, Index, Priorities};
 use super::queues;
-use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
+use super::statements::{ACK, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::progress::ProgressWriter;
@@ -51,6 +53,7 @@ pub(super) struct PostgresDriver {
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
+    pub(super) priorities: Priorities,
     /// The number of fetches since the last message.
     pub(super) empty_fetches: AtomicU32,
     /// Chosen by the last look.
@@ -93,49 +96,24 @@ impl PostgresDriver {
         self.row_key.lock()
     }
 
-    async fn lease(
-        &self,
-        connection: &Connection,
-        max: usize,
-        bytes: usize,
-        start: Option<&Head>,
-    ) -> Result<Vec<Row>> {
-        let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-        let lease = self.lease.as_secs_f64();
-        let mut values = vec![
-            (&self.queue as _, Type::TEXT),
-            (&max as _, Type::INT8),
-            (&lease as _, Type::FLOAT8),
-            (&bytes as _, Type::INT8),
-            (&self.access.is_owner as _, Type::BOOL),
-        ];
-        if let Some(Head { position: (due_at, number), leased }) = start {
-            values.extend([
-                (due_at as _, Type::TEXT),
-                (number as _, Type::INT8),
-                (leased as _, Type::INT8_ARRAY),
-            ]);
+    /// Leases by priority if the queue has any. A source of dead letters goes by its bookmark instead.
+    async fn lease(&self, connection: &Connection, max: usize, bytes: usize) -> Result<Vec<Row>> {
+        let index = if self.bookmark.is_some() { Index::Missing } else { self.priorities.index() };
+        let head = self.surveyor.refresh(connection, &self.queue, index).await?;
+        let (head, row_key) = (head.as_deref(), *self.row_key());
+        let (queue, lease, is_owner) = (&*self.queue, self.lease, self.access.is_owner);
+        let request = Request { connection, queue, max, bytes, lease, is_owner, row_key, index };
+        if let Some(bookmark) = &self.bookmark {
+            return lease_behind(bookmark, &request, head).await;
         }
-        let statement = if start.is_some() { &FETCH_AFTER } else { &FETCH }.by(*self.row_key());
-        connection.query_frequent("receive", &FETCHING, statement, &values).await
-    }
-
-    /// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
-    async fn lease_next(&self, connection: &Connection, max: usize, bytes: usize) -> Result<Vec<Row>> {
-        let head = self.surveyor.refresh(connection, &self.queue).await?;
-        let Some(bookmark) = &self.bookmark else {
-            return self.lease(connection, max, bytes, head.as_deref()).await;
-        };
-        let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
-        let mut rows = Vec::new();
-        for start in marked.iter().chain([head.as_deref().unwrap_or(&first)]) {
-            rows = self.lease(connection, max, bytes, Some(start)).await?;
-            if let Some(last) = rows.last().and_then(bookmark::position_of) {
-                bookmark.advance(last, SystemClock.now());
-                break;
+        if !self.priorities.are_in_use() && head.is_none_or(|head| head.levels.is_none()) {
+            let rows = request.by_time(head).await?;
+            if !self.priorities.note_fetch(&rows) {
+                return Ok(rows);
             }
-            bookmark.clear();
         }
+        let rows = Box::pin(request.by_priority(head)).await?;
+        self.priorities.note_fetch(&rows);
         Ok(rows)
     }
 
@@ -160,8 +138,7 @@ impl PostgresDriver {
     async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
         let connection = self.member.connection()?;
         // Both statements share a round trip. The server runs them in this order.
-        let (promotion, rows) =
-            join(self.promote(&connection), self.lease_next(&connection, max, bytes)).await;
+        let (promotion, rows) = join(self.promote(&connection), self.lease(&connection, max, bytes)).await;
         let rows = rows?;
         if let Some(row) = rows.first() {
             let is_empty = row.get::<_, Option<i64>>("number").is_none();
@@ -174,7 +151,11 @@ impl PostgresDriver {
         if rows.first().is_some_and(|row| row.get("is_taken")) {
             return Err(taken("receive", &self.queue));
         }
-        read("receive", &rows, &self.queue)
+        let mut messages = read("receive", &rows, &self.queue)?;
+        if self.priorities.are_in_use() {
+            priorities::sort(&mut messages);
+        }
+        Ok(messages)
     }
 
     /// Returns the argument of [`SETTLE`] for one action.
@@ -290,6 +271,21 @@ impl PostgresDriver {
         let result = |item| if is_dead_letter(item) { Some(Err(error.clone())) } else { others.next() };
         Ok(batch.iter().filter_map(result).collect())
     }
+}
+
+/// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
+async fn lease_behind(bookmark: &Bookmark, request: &Request<'_>, head: Option<&Head>) -> Result<Vec<Row>> {
+    let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
+    let mut rows = Vec::new();
+    for start in marked.iter().chain([head.unwrap_or(&first)]) {
+        rows = request.by_time(Some(start)).await?;
+        if let Some(last) = rows.last().and_then(bookmark::position_of) {
+            bookmark.advance(last, SystemClock.now());
+            break;
+        }
+        bookmark.clear();
+    }
+    Ok(rows)
 }
 
 /// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
@@ -424,8 +420,9 @@ impl Driver for PostgresDriver {
         };
         let checks = Checks { connection: &connection, look, queue: &self.queue };
         let mut findings = Findings::default();
-        let row_key = checks.check_access(&self.access, &mut findings).await?;
+        let (row_key, index) = checks.check_access(&self.access, &mut findings).await?;
         *self.row_key() = row_key;
+        self.priorities.set_index(index);
         self.trimmer.wake();
         if !look.is_first {
             remove_expired_keys(&connection).await;

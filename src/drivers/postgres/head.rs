@@ -7,15 +7,21 @@
 //! so the next fetch or poll finds it. If it was not committed yet, and is older than the margin of the [`Pace`],
 //! only the next full survey finds it. So a source that must keep an order skips nothing.
 
+mod levels;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::try_join;
 use parking_lot::{Mutex, MutexGuard};
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+pub(super) use self::levels::LevelHeads;
 use super::bookmark::{self, Position};
 use super::connection::Connection;
 use super::errors::classify;
+use super::priorities::Index;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
@@ -46,34 +52,46 @@ impl Pace {
 /// The pause between two full surveys, for each dead row. Reading the row takes a few percent of that.
 const PAUSE_PER_ROW: Duration = Duration::from_micros(10);
 
-/// Scans from the position `$2`, `$3` to the first ready message, but not into the last `$5` seconds.
-/// Returns the position before that, and the leased messages on the way and among `$4`.
+/// Scans the rows of a condition in an index up to the first ready message, but not into the last `$5` seconds.
+/// Returns the position before that, and the leased messages on the way.
 ///
 /// The server computes the columns from left to right, and reads `live` only as far as they need it.
-const SURVEY: &str = "
+macro_rules! survey {
+    ($index:literal, $condition:expr) => {
+        concat!("
 WITH live AS MATERIALIZED (
     SELECT number, due_at, leased_until <= now() AS is_ready, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place
     FROM (
         SELECT number, due_at, leased_until FROM windlass.messages
-        WHERE queue = $1 AND (due_at, number) > ($2::timestamptz, $3) AND due_at < now() - make_interval(secs => $5)
+        WHERE ", $condition, " AND due_at < now() - make_interval(secs => $5)
         ORDER BY due_at, number
     ) AS message
 ), head AS MATERIALIZED (
     SELECT * FROM live WHERE is_ready OR place = 1000 LIMIT 1
 )
 SELECT
-    pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_before,
+    pg_stat_get_xact_tuples_returned(to_regclass('windlass.", $index, "')) AS read_before,
     to_json(coalesce((SELECT due_at FROM head), now() - make_interval(secs => $5))) #>> '{}' AS position,
     coalesce((SELECT number - 1 FROM head), 0) AS number,
     ARRAY(SELECT number FROM live LIMIT (SELECT place - 1 FROM head)) AS passed,
-    pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_after,
-    ARRAY(SELECT number FROM windlass.messages WHERE number = ANY($4) ORDER BY number) AS remaining";
+    pg_stat_get_xact_tuples_returned(to_regclass('windlass.", $index, "')) AS read_after")
+    };
+}
+use survey;
+
+/// Starts at the position `$2`, `$3`. Also returns the messages among `$4` that still exist.
+const SURVEY: &str = concat!(
+    survey!("messages_due", "queue = $1 AND (due_at, number) > ($2::timestamptz, $3)"),
+    ", ARRAY(SELECT number FROM windlass.messages WHERE number = ANY($4) ORDER BY number) AS remaining"
+);
 
 /// The place where the scans of a queue start.
 pub(super) struct Head {
     pub(super) position: Position,
     /// The numbers of the messages before the position. They were leased during the survey.
     pub(super) leased: Vec<i64>,
+    /// `None` while few of the dead rows have a priority.
+    pub(super) levels: Option<LevelHeads>,
 }
 
 impl Head {
@@ -83,7 +101,7 @@ impl Head {
     }
 
     pub(super) fn at(position: Position) -> Self {
-        Self { position, leased: Vec::new() }
+        Self { position, leased: Vec::new(), levels: None }
     }
 
     /// Returns the next head, and the number of dead rows between the two.
@@ -104,16 +122,39 @@ impl Head {
         ];
         let rows = connection.query(operation, SURVEY, &values).await?;
         let Some(row) = rows.first() else { return Ok((Self::start(), 0)) };
-        let read = || {
-            let count = |column| row.try_get::<_, Option<i64>>(column).map(Option::unwrap_or_default);
-            let entries = u32::try_from(count("read_after")? - count("read_before")?).unwrap_or_default();
-            let mut leased: Vec<i64> = row.try_get("passed")?;
-            let dead = entries.saturating_sub(leased.len() as u32);
-            leased.extend(row.try_get::<_, Vec<i64>>("remaining")?);
-            Ok((Self { position: (row.try_get("position")?, row.try_get("number")?), leased }, dead))
-        };
-        read().map_err(|error| classify(operation, error))
+        Self::read(row).map_err(|error| classify(operation, error))
     }
+
+    /// Also surveys the priorities, in the same round trip.
+    async fn survey_with_levels(
+        &self,
+        connection: &Connection,
+        queue: &str,
+        pace: Pace,
+        index: Index,
+    ) -> Result<(Self, u32)> {
+        let by_time = self.survey(connection, "receive", queue, pace);
+        if index != Index::Searchable {
+            return by_time.await;
+        }
+        let by_level = LevelHeads::survey(self.levels.as_ref(), connection, queue, pace);
+        let ((head, dead), (levels, dead_in_levels)) = try_join(by_time, by_level).await?;
+        Ok((Self { levels, ..head }, dead.saturating_add(dead_in_levels)))
+    }
+
+    /// Reads the result of a survey: a head, and the number of dead rows before it.
+    fn read(row: &Row) -> Result<(Self, u32), tokio_postgres::Error> {
+        let mut leased: Vec<i64> = row.try_get("passed")?;
+        let dead = entries_read(row)?.saturating_sub(leased.len() as u32);
+        leased.extend(row.try_get::<_, Vec<i64>>("remaining")?);
+        let position = (row.try_get("position")?, row.try_get("number")?);
+        Ok((Self { position, leased, levels: None }, dead))
+    }
+}
+
+fn entries_read(row: &Row) -> Result<u32, tokio_postgres::Error> {
+    let count = |column| row.try_get::<_, Option<i64>>(column).map(Option::unwrap_or_default);
+    Ok(u32::try_from(count("read_after")? - count("read_before")?).unwrap_or_default())
 }
 
 /// Keeps the head of one source up to date.
@@ -171,11 +212,16 @@ impl Surveyor {
     }
 
     /// Surveys the queue if that is due. Returns the head for a fetch.
-    pub(super) async fn refresh(&self, connection: &Connection, queue: &str) -> Result<Option<Arc<Head>>> {
+    pub(super) async fn refresh(
+        &self,
+        connection: &Connection,
+        queue: &str,
+        index: Index,
+    ) -> Result<Option<Arc<Head>>> {
         let due = self.lock().begin(SystemClock.now());
         if let Some((start, is_full)) = due {
             let pace = self.lock().pace();
-            let (head, dead) = Box::pin(start.survey(connection, "receive", queue, pace)).await?;
+            let (head, dead) = Box::pin(start.survey_with_levels(connection, queue, pace, index)).await?;
             let mut state = self.lock();
             state.head = (!is_full || dead >= MANY).then(|| Arc::new(head));
             if is_full {

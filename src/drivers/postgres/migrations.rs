@@ -6,7 +6,7 @@
 /// A change to the schema.
 struct Step {
     version: u32,
-    /// The tables that it alters: `queues`, `messages` or `notes`, with commas between them.
+    /// The tables that it alters or indexes: `queues`, `messages` or `notes`, with commas between them.
     locks: &'static str,
     /// False if the driver also runs without it, so that a service that may not migrate still starts.
     is_required: bool,
@@ -31,6 +31,7 @@ DECLARE
     latest_version constant int := greatest(0", $(", ", $version,)+ ");
     callers_lock_timeout text := current_setting('lock_timeout');
     earlier_tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('windlass'));
+    earlier_functions oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('windlass'));
     found_version int;
     locks text[] := '{}';
     alters_queues bool;
@@ -65,8 +66,8 @@ macro_rules! migrations {
             concat!($("IF found_version < ", $version, " THEN locks := locks || '{", $locks, "}'::text[]; END IF;\n"),+),
             files!("migrations": "lock"),
             concat!($("\nIF found_version < ", $version, " THEN", files!("migrations": $file), "END IF;\n"),+),
-            files!("schema": "version" "publishing" "queues" "keyed" "heads" "latest" "promote" "conversion" "progress"),
-            files!("schema": "grants" "triggers")
+            files!("schema": "version" "publishing" "priorities" "queues" "keyed" "heads" "latest" "promote"),
+            files!("schema": "conversion" "progress" "grants" "triggers")
         );
 
         const QUEUE_COLUMNS: &str = script!([$($version)+] files!("migrations": "lock" "4_queue_columns"));
@@ -81,6 +82,7 @@ migrations! {
     4 "4_keyed_queues", locks: "messages", is_required: true;
     5 "5_heads", locks: "messages, notes", is_required: true;
     6 "6_delayed_latest_only", locks: "", is_required: false;
+    6 "6_priorities", locks: "messages", is_required: false;
 }
 
 pub(super) const LATEST: u32 = STEPS[STEPS.len() - 1].version;

@@ -1,9 +1,11 @@
 //! Creates the schema, and makes sure at the start that the driver can run on it.
 
+mod indexes;
 pub(super) mod migration;
 
 use std::time::Duration;
 
+use self::indexes::{FOR_KEYS, FOR_PRIORITIES, INDEXES, LateIndex};
 use super::SCHEMA;
 use super::connection::Connection;
 use super::migrations::{self, INSPECT, LATEST};
@@ -21,11 +23,10 @@ const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` as
 const PUBLISHED: &str = "SELECT FROM pg_catalog.pg_publication_tables WHERE schemaname = 'windlass'";
 
 /// A schema whose tables exist. `migrations/inspect.sql` describes the fields.
-#[derive(Clone, Copy)]
 struct Found {
     version: u32,
     is_overwritten: bool,
-    has_index: bool,
+    indexes: Vec<String>,
     is_partitioned: bool,
     is_owner: bool,
     is_read_only: bool,
@@ -41,7 +42,7 @@ impl Found {
             Self {
                 version: if is_later { stated } else { version },
                 is_overwritten: !is_later && row.get("is_overwritten"),
-                has_index: is_later || row.get("has_index"),
+                indexes: row.get("indexes"),
                 is_partitioned: row.get("is_partitioned"),
                 is_owner: row.get("is_owner"),
                 is_read_only: row.get("is_read_only"),
@@ -49,9 +50,24 @@ impl Found {
         }))
     }
 
-    fn needs_script(self) -> bool {
+    fn needs_script(&self) -> bool {
         self.version < LATEST || self.is_overwritten
     }
+
+    fn has(&self, index: &LateIndex) -> bool {
+        self.indexes.iter().any(|name| name == index.name)
+    }
+
+    /// Returns true if `migrate` has still to build this index. It never changes a later schema.
+    fn needs(&self, index: &LateIndex) -> bool {
+        self.version <= LATEST && !self.has(index)
+    }
+}
+
+/// What [`open`] has found out about a schema that works.
+#[derive(Default)]
+pub(super) struct Opened {
+    pub(super) lacks_priority_index: bool,
 }
 
 pub(super) async fn exists(connection: &Connection, operation: &'static str) -> Result<bool> {
@@ -59,38 +75,41 @@ pub(super) async fn exists(connection: &Connection, operation: &'static str) -> 
 }
 
 /// Migrates an old schema if that is allowed and quick. Returns an error if it remains too old for the driver.
-pub(super) async fn open(connection: &Connection, old_schema: OldSchema) -> Result<()> {
+pub(super) async fn open(connection: &Connection, old_schema: OldSchema) -> Result<Opened> {
     if old_schema == OldSchema::Ignore {
-        return Ok(());
+        return Ok(Opened::default());
     }
     let found = match Found::inspect(connection, OPEN).await {
         // The queues need no access to the catalog, so this must not stop a service.
         Err(error) if error.is_for_missing_permission() => {
             warn("the user may not read `pg_catalog`, so the `windlass` schema may be out of date");
-            return Ok(());
+            return Ok(Opened::default());
         }
         found => found?,
     };
     // The first queue creates the schema.
-    let Some(mut found) = found else { return Ok(()) };
+    let Some(mut found) = found else { return Ok(Opened::default()) };
     if found.needs_script() {
-        let migrated = migrate_quickly(connection, found, old_schema).await;
+        let migrated = migrate_quickly(connection, &found, old_schema).await;
         // Another process may have succeeded where this one has failed.
         found = Found::inspect(connection, OPEN).await?.unwrap_or(found);
         if let Err(cause) = migrated
             && found.needs_script()
         {
-            return report(found, &cause);
+            report(found.version, &cause)?;
         }
     }
-    if !found.has_index {
-        warn("the `windlass` schema lacks the index for keyed queues, but other queues work");
+    for index in INDEXES.iter().filter(|index| !found.needs_script() && found.needs(index)) {
+        warn(&format!(
+            "the `windlass` schema lacks the index for {}, but everything else works",
+            index.purpose
+        ));
     }
-    Ok(())
+    Ok(Opened { lacks_priority_index: !found.has(&FOR_PRIORITIES) })
 }
 
 /// Has the short time limit of the broker's connection, which also bounds the time for which it can hold a lock.
-async fn migrate_quickly(connection: &Connection, found: Found, old_schema: OldSchema) -> Result<()> {
+async fn migrate_quickly(connection: &Connection, found: &Found, old_schema: OldSchema) -> Result<()> {
     let alters_tables = migrations::alters_tables(found.version);
     let obstacle = if old_schema != OldSchema::Migrate {
         "this program does not migrate when it connects"
@@ -111,7 +130,7 @@ async fn migrate_quickly(connection: &Connection, found: Found, old_schema: OldS
 }
 
 /// Refuses a schema that is too old, and warns about one that still works.
-fn report(Found { version, .. }: Found, cause: &Error) -> Result<()> {
+fn report(version: u32, cause: &Error) -> Result<()> {
     let reason = cause.message().map_or_else(|| cause.to_string(), str::to_owned);
     if migrations::is_too_old(version) {
         let error = Error::new(ErrorKind::Unsupported, OPEN).with_transient(cause.is_transient());
@@ -154,8 +173,12 @@ pub(super) async fn create(connection: &Connection, operation: &'static str) -> 
 pub(super) async fn prepare_for_keys(connection: &Connection, operation: &'static str) -> Result<()> {
     match Found::inspect(connection, operation).await? {
         None => create(connection, operation).await,
-        Some(Found { has_index: true, .. }) => Ok(()),
-        Some(_) => Err(Error::new(ErrorKind::Unsupported, operation)
-            .with_message(format!("the `windlass` schema lacks the index for keyed queues; {FIX}"))),
+        Some(found) if found.needs(&FOR_KEYS) => Err(lacks_index(operation, FOR_KEYS.purpose)),
+        Some(_) => Ok(()),
     }
+}
+
+pub(super) fn lacks_index(operation: &'static str, purpose: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, operation)
+        .with_message(format!("the `windlass` schema lacks the index for {purpose}; {FIX}"))
 }

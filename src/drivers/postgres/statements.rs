@@ -1,4 +1,4 @@
-//! The statements that lease, settle and delete messages.
+//! The statements that settle and delete messages.
 //!
 //! A queue grows and shrinks faster than its statistics change, so each statement leaves the planner one choice:
 //!
@@ -14,8 +14,6 @@
 use std::sync::OnceLock;
 
 use tokio_postgres::Row;
-
-use super::queues::live_queues;
 
 /// Selects the columns from which [`RowKey::of`] chooses.
 macro_rules! row_key_columns {
@@ -52,7 +50,7 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    const fn new(by_ctid: &'static str) -> Self {
+    pub(super) const fn new(by_ctid: &'static str) -> Self {
         Self { by_ctid, by_number: OnceLock::new() }
     }
 
@@ -67,62 +65,6 @@ impl Statement {
         }
     }
 }
-
-/// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
-/// without a number if it is empty.
-///
-/// `$5` is true for the owner of an exclusive queue. Other sources get no message of such a queue, and `is_taken`, because
-/// a claim can take the name of their deleted queue at any time.
-///
-/// Without `MATERIALIZED`, the planner may run a subquery several times, and lease more messages than its limit.
-///
-/// A lease cannot be renewed while the transaction of a handler has locked the message. After a rollback, `xmax` still
-/// names that transaction. Such a lease gets one more second, so that its consumer can settle the failed attempt.
-///
-/// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
-/// again, too, and a late settlement must not find another message.
-macro_rules! fetch {
-    ($start:literal, $condition:literal, $column:literal) => {
-        Statement::new(concat!("
-WITH target AS MATERIALIZED (
-    SELECT is_exclusive AND NOT $5 AS is_taken, max_per_key, is_converting FROM ", live_queues!(), " WHERE name = $1
-), ", $start, "ready AS MATERIALIZED (
-    SELECT place, was_locked, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
-        SELECT ctid AS place, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size,
-            leased_until > '-infinity' AND NOT (xmax = '0' OR xmax = xmin) AS was_locked
-        FROM ONLY windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
-            AND NOT (SELECT is_taken OR is_converting FROM target)
-        ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
-    ) AS due
-), extended AS (
-    UPDATE ONLY windlass.messages SET leased_until = now() + interval '1 s'
-    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE was_locked))
-), leased AS (
-    UPDATE ONLY windlass.messages SET
-        leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
-        delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
-    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked))
-    RETURNING number, delivery, attempt, unsettled, id, body, properties, due_at
-)
-SELECT is_taken, max_per_key, is_converting, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text,
-    date_part('epoch', due_at) AS ready_at", $column, "
-FROM target LEFT JOIN leased ON true ORDER BY due_at, number"))
-    };
-}
-
-pub(super) static FETCH: Statement = fetch!("", "", "");
-
-/// Starts behind the position `$6`, `$7`, or at the first of the messages `$8` that is ready.
-pub(super) static FETCH_AFTER: Statement = fetch!(
-    "start AS MATERIALIZED (
-    SELECT least(min(due_at), $6::timestamptz) AS due_at, least(min(number) - 1, $7) AS number FROM (
-        SELECT queue, due_at, number, leased_until FROM ONLY windlass.messages WHERE number = ANY($8)
-        ORDER BY number OFFSET 0
-    ) AS earlier WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
-), ",
-    " AND (due_at, number) > ((SELECT due_at FROM start), (SELECT number FROM start))",
-    ", to_json(due_at) #>> '{}' AS position"
-);
 
 /// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
 ///

@@ -22,6 +22,8 @@ mod mixed;
 mod once;
 mod opening;
 mod pgbouncer;
+mod priorities;
+mod priority_work;
 mod processes;
 mod publishing;
 mod references;

@@ -229,7 +229,7 @@ async fn a_missing_privilege_on_a_function_names_its_grant() {
     let (user, url) = new_database("uncalled").await;
     let grants =
         "GRANT USAGE ON SCHEMA windlass TO uncalled; GRANT ALL ON ALL TABLES IN SCHEMA windlass TO uncalled;
-        REVOKE EXECUTE ON FUNCTION windlass.publish_once FROM PUBLIC";
+        REVOKE EXECUTE ON FUNCTION windlass.publish_once(text, text, float8, bytea, text, text, float8) FROM PUBLIC";
     migrate(&url).await.batch_execute(grants).await.unwrap();
     let broker = windlass::open(&user).await.unwrap();
     let error = publish(&broker, "1").await.unwrap_err();

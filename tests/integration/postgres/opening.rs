@@ -128,7 +128,7 @@ async fn a_service_that_may_not_migrate_an_older_schema_gets_the_command() {
 }
 
 #[tokio::test]
-async fn an_open_transaction_stops_only_a_migration_that_alters_a_table() {
+async fn an_open_transaction_stops_a_migration_and_only_a_service_that_needs_it() {
     const PUBLISH: &str = "BEGIN; SELECT windlass.publish('orders', 'a')";
     let (_, url, client) = create("busy_4", SCHEMA_4).await;
     client.batch_execute(PUBLISH).await.unwrap();
@@ -139,7 +139,10 @@ async fn an_open_transaction_stops_only_a_migration_that_alters_a_table() {
     let (_, url, client) = create("busy_5", SCHEMA_5).await;
     client.batch_execute(PUBLISH).await.unwrap();
     windlass::open(&url).await.unwrap();
-    assert_eq!(version(&connect(&url).await).await, 6);
+    client.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(version(&client).await, 5);
+    windlass::open(&url).await.unwrap();
+    assert_eq!(version(&client).await, 6);
 }
 
 #[tokio::test]

@@ -11,10 +11,10 @@ SELECT
         SELECT FROM pg_catalog.pg_proc
         WHERE proname = 'publish' AND pronamespace = space.oid AND prosrc LIKE '%clock_timestamp%'
     ) AS is_overwritten,
-    EXISTS (
-        SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_class AS index ON index.oid = indexrelid
-        WHERE indrelid = messages.oid AND index.relname = 'messages_turn' AND indisvalid
-    ) AS has_index,
+    ARRAY(
+        SELECT index.relname::text FROM pg_catalog.pg_index JOIN pg_catalog.pg_class AS index ON index.oid = indexrelid
+        WHERE indrelid = messages.oid AND indisvalid
+    ) AS indexes,
     messages.relkind = 'p' AS is_partitioned,
     pg_has_role(messages.relowner, 'USAGE') AS is_owner,
     current_setting('transaction_read_only')::bool AS is_read_only

@@ -15,7 +15,7 @@ BEGIN
             'key_of', 'join_key', 'follow_key', 'noted_since', 'promote', 'begin_conversion', 'park_backlog',
             'unpark_backlog', 'continue_conversion', 'add_progress', 'progress_of', 'free_keys',
             'give_turns', 'entries_read', 'head_of', 'heads_of_keys', 'rewind_keys', 'advance_keys', 'advance_head',
-            'forget_heads'
+            'forget_heads', 'with_priority', 'publish'
         )
     LOOP
         EXECUTE format('ALTER FUNCTION %s OWNER TO %s', routine, table_owner);

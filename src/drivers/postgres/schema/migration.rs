@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Found;
+use super::indexes::{INDEXES, LateIndex};
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
@@ -14,17 +15,11 @@ use crate::postgres::session::Profile;
 
 const MIGRATE: &str = "migrate";
 
-/// The time limit for building the index, and the longest lock wait.
+/// The time limit for building an index, and the longest lock wait.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 const BUILDERS: &str = "SELECT FROM pg_stat_progress_create_index WHERE relid = 'windlass.messages'::regclass
     AND datname = current_database()";
-
-/// An interrupted build leaves an invalid index.
-const DROP_INDEX: &str = "DROP INDEX CONCURRENTLY IF EXISTS windlass.messages_turn";
-
-const CREATE_INDEX: &str = "CREATE INDEX CONCURRENTLY IF NOT EXISTS messages_turn ON windlass.messages
-    (queue, message_key, turn, (CASE turn WHEN 2 THEN due_at END), number) WHERE message_key IS NOT NULL";
 
 /// Returns each publication of the messages, with the tables that it lacks.
 const PUBLICATIONS: &str = "
@@ -51,19 +46,23 @@ pub(in crate::drivers::postgres) async fn migrate(
 
 async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> {
     let found = Found::inspect(connection, MIGRATE).await?;
-    let from = found.map_or(0, |found| found.version);
-    if found.is_none_or(Found::needs_script) {
+    let from = found.as_ref().map_or(0, |found| found.version);
+    if found.as_ref().is_none_or(Found::needs_script) {
         run_scripts(connection, from, lock_wait).await?;
     }
-    let built = within(&SystemClock, HOUR, Box::pin(build_index(connection))).await;
-    built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
-        let cause = error.message().map(|text| format!(": {text}")).unwrap_or_default();
-        error.with_message(format!(
-            "failed to build the index for keyed queues (other queues work without it, so you can migrate again \
-             later){cause}"
-        ))
-    })?;
-    let has_changed = found.is_none_or(|found| found.needs_script() || !found.has_index);
+    for index in &INDEXES {
+        let built = within(&SystemClock, HOUR, Box::pin(build_index(connection, index))).await;
+        built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
+            let cause = error.message().map(|text| format!(": {text}")).unwrap_or_default();
+            error.with_message(format!(
+                "failed to build the index for {} (everything else works without it, so you can migrate again \
+                 later){cause}",
+                index.purpose
+            ))
+        })?;
+    }
+    let has_changed =
+        found.is_none_or(|found| found.needs_script() || INDEXES.iter().any(|index| found.needs(index)));
     let remaining_steps = remaining_steps(connection, has_changed).await?;
     Ok(Migration { from, to: from.max(LATEST), has_changed, remaining_steps })
 }
@@ -76,17 +75,22 @@ pub(super) async fn run_scripts(connection: &Connection, from: u32, lock_wait: D
     Ok(())
 }
 
-/// Builds the index that the script leaves out on a large table, or waits for another process that does.
-async fn build_index(connection: &Connection) -> Result<()> {
-    while let Some(Found { has_index: false, .. }) = Found::inspect(connection, MIGRATE).await? {
+/// Builds an index if it is missing, or waits for another process that does.
+async fn build_index(connection: &Connection, index: &LateIndex) -> Result<()> {
+    let LateIndex { name, purpose, definition } = index;
+    while Found::inspect(connection, MIGRATE).await?.is_some_and(|found| found.needs(index)) {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",
-                "building the index for keyed queues; the build waits for all open transactions to end, but \
+                "building the index for {purpose}; the build waits for all open transactions to end, but \
                  does not block them"
             );
-            for statement in [DROP_INDEX, CREATE_INDEX] {
-                connection.query_with(MIGRATE, &Profile::bare(HOUR), statement, &[]).await?;
+            // An interrupted build leaves an invalid index.
+            let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS windlass.{name}");
+            let create =
+                format!("CREATE INDEX CONCURRENTLY IF NOT EXISTS {name} ON windlass.messages {definition}");
+            for statement in [drop, create] {
+                connection.query_with(MIGRATE, &Profile::bare(HOUR), &statement, &[]).await?;
             }
         } else {
             SystemClock.sleep(Duration::from_millis(500)).await;

@@ -1,11 +1,20 @@
 -- Publishes a message in the transaction of the caller. Its order and its delay count from this call.
 CREATE OR REPLACE FUNCTION windlass.publish(
     queue text, body bytea, id text DEFAULT NULL, properties text DEFAULT NULL, delay_seconds float8 DEFAULT 0
-) RETURNS void LANGUAGE sql AS $$
+) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    -- In an outbox, the priority is meant for the destination.
+    IF properties ~ '"windlass-priority"[[:space:]]*:[[:space:]]*"?[+]?0*[1-9]' AND properties NOT LIKE '%"windlass-to-%' THEN
+        IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('windlass.messages_priority') AND indisvalid) THEN
+            RAISE feature_not_supported USING MESSAGE =
+                'the windlass schema lacks the index for priorities; run `windlass migrate --url <URL>` as the schema owner';
+        END IF;
+    END IF;
     INSERT INTO windlass.messages (queue, body, id, properties, due_at) VALUES (
         $1, $2, coalesce($3, gen_random_uuid()::text), $4::json,
         clock_timestamp() + make_interval(secs => coalesce($5, 0))
-    )
+    );
+END
 $$;
 
 -- Publishes a body of any type as its text. Overloads of `publish` would make untyped parameters `text`, and so break
