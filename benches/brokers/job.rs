@@ -35,8 +35,8 @@ pub(crate) enum Task {
     PublishOnDemand,
     /// Times the gaps between the messages of one key, for at most this long.
     KeyLatency(Traffic, Duration),
-    /// Publishes new keys behind the backlog, and times their start.
-    KeyBacklog(Traffic),
+    /// Publishes messages that pass the backlog, by their keys or their priority, and times their start.
+    Overtake(Traffic),
     /// Consumes under a shared limit, until the input ends.
     SharedLimit(Traffic),
     /// Calls `acquire` of a shared limit in several tasks, for this long.
@@ -94,7 +94,7 @@ impl Task {
             Self::Consume(traffic)
             | Self::Publish(_, _, traffic)
             | Self::KeyLatency(traffic, _)
-            | Self::KeyBacklog(traffic)
+            | Self::Overtake(traffic)
             | Self::SharedLimit(traffic) => *traffic,
             #[cfg(feature = "postgres")]
             Self::Insert { traffic, .. } => *traffic,
@@ -125,7 +125,7 @@ impl Job {
             Task::Latency(pace) => latency::run(self, pace).boxed_local(),
             Task::PublishOnDemand => latency::publish_on_demand(self).boxed_local(),
             Task::KeyLatency(traffic, time) => keyed::run_latency(self, traffic, time).boxed_local(),
-            Task::KeyBacklog(traffic) => keyed::run_backlog(self, traffic).boxed_local(),
+            Task::Overtake(traffic) => keyed::run_backlog(self, traffic).boxed_local(),
             Task::SharedLimit(traffic) => shared_limit::run(self, traffic).boxed_local(),
             Task::Acquire(time) => shared_limit::run_acquire(self, time).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),

@@ -17,7 +17,8 @@ const FLAGS: &str = "flags:
   --alone         omits the plain client
   --peers         adds apalis on sqlite, postgres and redis, graphile-worker and River on postgres, and
                   BullMQ on redis and bullmq; for `keyed`, pg-boss on postgres and GroupMQ on redis;
-                  for `json`, shove on classic, kafka, nats and redis
+                  for `json`, shove on classic, kafka, nats and redis; for `drain-mixed`, graphile-worker
+                  and River
   --together      runs all brokers at once, for workloads that mostly wait";
 
 #[derive(Default)]
@@ -86,6 +87,7 @@ impl Options {
         match (workload, driver.name) {
             _ if !self.has_peers => &[],
             ("drain" | "publish" | "latency", _) => driver.peers,
+            ("drain-mixed", "postgres") => &["graphile-worker", "river"],
             ("json", "classic") => &["shove-rabbitmq-100", "shove-rabbitmq-16", "shove-rabbitmq-1000"],
             ("json", "kafka") => &["shove-kafka-100", "shove-kafka-16", "shove-kafka-1000"],
             ("json", "nats") => &["shove-nats-100", "shove-nats-16", "shove-nats-1000"],

@@ -13,7 +13,7 @@ use windlass::clock::{SystemClock, within};
 use crate::job::{self, Job, Task};
 use crate::meter::Measurement;
 use crate::options::Options;
-use crate::traffic::{MEDIUM_BYTES, Traffic};
+use crate::traffic::{MEDIUM_BYTES, Priorities, Traffic};
 use crate::workloads::latency::Pace;
 use crate::workloads::publish::Publishing;
 
@@ -75,6 +75,9 @@ fn peer_task(task: Task) -> (&'static str, u128, u128) {
         Task::Consume(Traffic { bytes: MEDIUM_BYTES, small, .. }) => ("drain-32k", small as u128, 0),
         Task::Publish(Publishing::Bulk, time, Traffic { bytes: MEDIUM_BYTES, .. }) => {
             ("bulk-32k", time.as_millis(), 0)
+        }
+        Task::Consume(Traffic { priorities: Priorities::Mixed, small, .. }) => {
+            ("drain-mixed", small as u128, 0)
         }
         Task::Consume(traffic) => ("drain", traffic.small as u128, 0),
         Task::Publish(Publishing::Single, time, _) => ("single", time.as_millis(), 0),

@@ -30,6 +30,17 @@ pub(crate) enum Keys {
     Bursts(usize),
 }
 
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Priorities {
+    None,
+    /// The priorities 1 to 5 take turns.
+    Mixed,
+    /// The healthy messages have 9, and the crowd has this one.
+    Urgent {
+        crowd: Option<u8>,
+    },
+}
+
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Order {
     None,
@@ -72,6 +83,7 @@ pub(crate) struct Traffic {
     /// The time from the start of the consumer to the healthy messages. With `None`, they wait in the queue.
     pub(crate) healthy_after: Option<Duration>,
     pub(crate) keys: Keys,
+    pub(crate) priorities: Priorities,
     /// Only for Kafka.
     pub(crate) partitions: i32,
     /// Only for Kafka.
@@ -100,6 +112,7 @@ impl Traffic {
         large: 0,
         healthy_after: None,
         keys: Keys::None,
+        priorities: Priorities::None,
         partitions: 4,
         is_compressed: false,
         handler: Handler::Empty,
@@ -143,10 +156,15 @@ impl Traffic {
     }
 
     fn message(&self, key: Option<String>, body: Vec<u8>) -> Message {
-        let message = match self.handler {
+        let priority = self.priorities.of(&body);
+        let mut message = match self.handler {
             Handler::Json => Message::json(str::from_utf8(&body).unwrap().trim_matches('"')).unwrap(),
             _ => Message::new(body),
         };
+        if let Some(priority) = priority {
+            // The bench also compiles with 0.1.4, which has `with_priority` only for RabbitMQ.
+            message = message.with_header("windlass-priority", i64::from(priority));
+        }
         let Some(key) = key else { return message };
         match self.order {
             Order::None | Order::ByKey => message.with_header(KEY, key),
@@ -176,6 +194,18 @@ impl Keys {
             Self::Bursts(length) => number / length,
         };
         Some(key.to_string())
+    }
+}
+
+impl Priorities {
+    /// Returns the priority of the message with this body.
+    fn of(self, body: &[u8]) -> Option<u8> {
+        match self {
+            Self::None => None,
+            Self::Mixed => Some(1 + (number(body) % 5) as u8),
+            Self::Urgent { crowd } if body == CROWD.as_bytes() => crowd,
+            Self::Urgent { .. } => Some(9),
+        }
     }
 }
 

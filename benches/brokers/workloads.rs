@@ -22,6 +22,7 @@ mod mixed;
 #[cfg(feature = "bullmq")]
 pub(crate) mod outages;
 pub(crate) mod overhead;
+mod priorities;
 pub(crate) mod publish;
 #[cfg(feature = "postgres")]
 pub(crate) mod relay;
@@ -44,6 +45,11 @@ pub(crate) struct Workload {
 /// Returns true for the brokers on which windlass implements keyed queues and shared limits.
 fn coordinates_consumers(broker: &str) -> bool {
     matches!(broker, "memory" | "postgres" | "redis" | "sqlite")
+}
+
+/// Returns true for the brokers on which each queue has priorities.
+fn has_priorities(broker: &str) -> bool {
+    matches!(broker, "bullmq" | "memory" | "postgres" | "sqlite")
 }
 
 pub(crate) const WORKLOADS: &[Workload] = &[
@@ -70,6 +76,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "the same with a `BatchConsumer`",
         runs_on: |_| true,
         measure: |stage| Box::pin(drain::measure_batches(stage)),
+    },
+    Workload {
+        name: "drain-mixed",
+        summary: "the same with five priorities that take turns",
+        runs_on: has_priorities,
+        measure: |stage| Box::pin(priorities::measure_drain(stage)),
     },
     Workload {
         name: "drain-retries",
@@ -211,6 +223,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "time until a new key starts behind 10,000 and 1 million of another, and peak memory",
         runs_on: coordinates_consumers,
         measure: |stage| Box::pin(keyed::measure_backlog(stage)),
+    },
+    Workload {
+        name: "urgent",
+        summary: "time until an urgent message starts behind 1 million others; 16 workers, handlers of 10 ms",
+        runs_on: has_priorities,
+        measure: |stage| Box::pin(priorities::measure_urgent(stage)),
     },
     Workload {
         name: "shared-limit",

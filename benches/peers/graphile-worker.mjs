@@ -17,9 +17,10 @@ const JOBS = 'graphile_worker._private_jobs';
 
 /**
  * @param {number} port
+ * @param {(payload: import('./turn.mjs').Payload) => number | undefined} priorityOf
  * @returns {Promise<import('./turn.mjs').Queue>}
  */
-export async function open(port) {
+export async function open(port, priorityOf) {
   const connectionString = `postgres://postgres@127.0.0.1:${port}/postgres`;
   // The default logger prints a line for each job.
   const options = { logger: new Logger(() => () => {}), preset: { worker: { connectionString, ...SETTINGS } } };
@@ -32,7 +33,8 @@ export async function open(port) {
     clear: () => query(`TRUNCATE ${JOBS}`),
     prepare: () => query(`VACUUM ANALYZE ${JOBS}`),
     add: (payload) => utils.addJob('bench', payload),
-    addMany: (payloads) => utils.addJobs(payloads.map((payload) => ({ identifier: 'bench', payload }))),
+    addMany: (payloads) =>
+      utils.addJobs(payloads.map((payload) => ({ identifier: 'bench', payload, priority: priorityOf(payload) }))),
     count: async () => Number((await query(`SELECT count(*) FROM ${JOBS}`)).rows[0].count),
     async work(handle) {
       const runner = await run({ ...options, noHandleSignals: true, parsedCronItems: [], taskList: { bench: handle } });

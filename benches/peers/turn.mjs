@@ -35,9 +35,15 @@ const payloads = (first, count) => Array.from({ length: count }, (_, index) => (
  */
 const keyOf = ({ number }) => String(number % 1000);
 
+/**
+ * Returns one of five priorities, which take turns as in the workload `drain-mixed`.
+ * @type {(payload: Payload) => number | undefined}
+ */
+const priorityOf = ({ number }) => (task === 'drain-mixed' ? 1 + (number % 5) : undefined);
+
 /** @type {(port: number) => Promise<Queue>} */
 async function open(port) {
-  if (peer === 'graphile-worker') return (await import('./graphile-worker.mjs')).open(port);
+  if (peer === 'graphile-worker') return (await import('./graphile-worker.mjs')).open(port, priorityOf);
   if (peer === 'groupmq') return (await import('./groupmq.mjs')).open(port, keyOf);
   if (peer === 'pg-boss') return (await import('./pg-boss.mjs')).open(port, keyOf);
   return (await import('./bullmq.mjs')).open(port, peer === 'bullmq-16' ? 16 : undefined);
@@ -122,6 +128,7 @@ const direct = await open(directPort);
 const queue = await open(port);
 const measure = {
   drain,
+  'drain-mixed': drain,
   single: () => publish(1, 1),
   concurrent: () => publish(256, 1),
   bulk: () => publish(1, queue.bulkSize),

@@ -91,7 +91,7 @@ pub(super) async fn measure_backlog(stage: &Stage<'_>) {
     let crowds = if stage.options.is_quick { [1_000, 10_000] } else { [10_000, 1_000_000] };
     // With an empty handler, the small backlog could end before the turn.
     let traffic = Traffic { small: 1, keys: Keys::Bursts(1), handler: Handler::CrowdMillis(10), ..KEYED };
-    let entries = crowds.map(|crowd| (Side::Windlass, Task::KeyBacklog(Traffic { crowd, ..traffic })));
+    let entries = crowds.map(|crowd| (Side::Windlass, Task::Overtake(Traffic { crowd, ..traffic })));
     let results = stage.alternate(&entries, stage.options.long_turns()).await;
 
     let first_event = if stage.driver.name == "redis" { "backlog admitted" } else { "key at its end" };
@@ -110,7 +110,7 @@ pub(super) async fn measure_backlog(stage: &Stage<'_>) {
     }
 }
 
-/// Times the key at the end of the backlog from the start of the consumer, and then new keys from their publish calls.
+/// Times the message at the end of the backlog from the start of the consumer, and then new ones from their publish calls.
 pub(crate) async fn run_backlog(job: &Job, traffic: Traffic) -> Measurement {
     let (tally, mut arrivals) = Tally::timed(1 + NEW_KEYS);
     let broker = job.open().await;

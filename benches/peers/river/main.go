@@ -37,11 +37,12 @@ func main() {
 	t := turn{far: open(number(2)), direct: open(number(3))}
 	t.direct.migrate()
 	measure := map[string]func() measurement{
-		"drain":      func() measurement { return t.drain(amount) },
-		"single":     func() measurement { return t.publish(1, 1, length) },
-		"concurrent": func() measurement { return t.publish(256, 1, length) },
-		"bulk":       func() measurement { return t.publish(1, bulkSize, length) },
-		"latency":    func() measurement { return t.latency(length, rest) },
+		"drain":       func() measurement { return t.drain(amount, 1) },
+		"drain-mixed": func() measurement { return t.drain(amount, maxPriorities) },
+		"single":      func() measurement { return t.publish(1, 1, length) },
+		"concurrent":  func() measurement { return t.publish(256, 1, length) },
+		"bulk":        func() measurement { return t.publish(1, bulkSize, length) },
+		"latency":     func() measurement { return t.latency(length, rest) },
 	}[task]
 
 	// The first run opens the connections, and prepares their statements.
@@ -54,9 +55,9 @@ func main() {
 }
 
 // drain measures from the first handler, which leaves out connecting, until all jobs are completed.
-func (t turn) drain(count int) measurement {
+func (t turn) drain(count, priorities int) measurement {
 	for first := 0; first < count; first += bulkSize {
-		t.direct.add(first, min(bulkSize, count-first))
+		t.direct.add(first, min(bulkSize, count-first), priorities)
 	}
 	t.direct.prepare()
 	meter := sync.OnceValue(startMeter)
@@ -84,7 +85,7 @@ func (t turn) publish(calls, size int, length time.Duration) measurement {
 	for range calls {
 		callers.Go(func() {
 			for more := true; more; more = time.Now().Before(end) {
-				t.far.add(int(count.Add(int64(size)))-size, size)
+				t.far.add(int(count.Add(int64(size)))-size, size, 1)
 			}
 		})
 	}
@@ -101,7 +102,7 @@ func (t turn) latency(length, rest time.Duration) measurement {
 	send := func() float64 {
 		time.Sleep(rest + rand.N(20*time.Millisecond))
 		start := time.Now()
-		t.far.add(0, 1)
+		t.far.add(0, 1, 1)
 		return (<-arrivals).Sub(start).Seconds()
 	}
 	// The first jobs wait for the connections of the worker.

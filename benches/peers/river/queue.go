@@ -26,6 +26,8 @@ const (
 	bulkSize      = 5000
 	// As for graphile-worker. The default of pgx is 4 on a small machine.
 	poolSize = 25
+	// River refuses a fifth priority.
+	maxPriorities = 4
 )
 
 // With the rest of a payload, this gives about 200 bytes of JSON.
@@ -69,8 +71,9 @@ func (q *queue) worker(handle func()) *river.Client[pgx.Tx] {
 	return must(river.NewClient(riverpgxv5.New(q.workerPool), settings))
 }
 
-// add inserts jobs with consecutive numbers. Several go by COPY, which is the fastest way that River has.
-func (q *queue) add(first, count int) {
+// add inserts jobs with consecutive numbers, among which a number of priorities take turns. Several go by COPY, which is
+// the fastest way that River has.
+func (q *queue) add(first, count, priorities int) {
 	if count == 1 {
 		must(q.client.Insert(ctx, payload{first, text}, nil))
 		return
@@ -78,6 +81,9 @@ func (q *queue) add(first, count int) {
 	jobs := make([]river.InsertManyParams, count)
 	for index := range jobs {
 		jobs[index].Args = payload{first + index, text}
+		if priorities > 1 {
+			jobs[index].InsertOpts = &river.InsertOpts{Priority: 1 + (first+index)%priorities}
+		}
 	}
 	must(q.client.InsertManyFast(ctx, jobs))
 }
