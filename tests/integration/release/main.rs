@@ -8,6 +8,7 @@ mod cluster_ledger;
 mod kafka_groups;
 mod keyed;
 mod peer;
+mod priorities;
 mod shared_limit;
 
 use std::process::Stdio;
