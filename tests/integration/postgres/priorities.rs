@@ -205,8 +205,8 @@ async fn each_function_takes_a_priority_and_keeps_the_other_properties() {
         format!("publish_value($1, 7, properties => {jsonb}, priority => $2::int)"),
         format!("publish($1, 'a', 'id', {text}, 0, $2)"),
     ];
-    for (priority, call) in (1..).zip(&calls) {
-        client.execute(&format!("SELECT windlass.{call}"), &[&queue, &(priority as i32)]).await.unwrap();
+    for (priority, call) in (1_i32..).zip(&calls) {
+        client.execute(&format!("SELECT windlass.{call}"), &[&queue, &priority]).await.unwrap();
     }
     let messages = take(&broker.source(&queue).await.unwrap(), 6).await;
     assert_eq!(Vec::from_iter(messages.iter().filter_map(Message::priority)), [6, 5, 4, 3, 2, 1]);
