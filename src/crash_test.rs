@@ -385,7 +385,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
     /// - The setup, the start function or the assertion fails.
     /// - A message is dead-lettered, without [`allow_dead_letters`](Self::allow_dead_letters).
     /// - The run exceeds its [`timeout`](Self::timeout), as when no consumer takes a message.
-    /// - The test has no messages, or the service has no [`point`] and no other wait.
+    /// - The test has neither messages nor [`until`](Self::until), or the service has no [`point`] and no other wait.
     pub async fn try_check<V: Verdict>(
         self,
         assertion: impl AsyncFn(S, Queues) -> V,
@@ -408,7 +408,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
             }
             .boxed_local()
         };
-        search::search(&subject, options).boxed_local().await
+        search::search(&subject, options, until.is_some()).boxed_local().await
     }
 }
 

@@ -161,7 +161,8 @@ pub trait Backend: Send + Sync + 'static {
         fail(cannot_deduplicate())
     }
 
-    /// Stores the time of a schedule's start, unless its key has one. Returns `Unroutable` if the queue does not exist.
+    /// Stores the time and the checksum of a schedule's start, unless its key has that checksum already. Returns `Unroutable` if
+    /// the queue does not exist.
     ///
     /// A schedule publishes with [`publish_once`](Self::publish_once). A broker that cannot store the time returns that
     /// of the request, and then runs no missed tick.

@@ -46,9 +46,11 @@ pub struct PublishOnce<'a> {
 pub struct RegisterSchedule<'a> {
     /// The name of the queue to which the schedule publishes.
     pub queue: &'a str,
-    /// The same for all processes that run this schedule. It has only ASCII letters, digits and dashes.
+    /// Stands for the name of the schedule. It has only ASCII letters, digits and dashes.
     pub key: &'a str,
-    /// The time of this start, in whole milliseconds.
+    /// A checksum of the schedule's times, from 0 to 999.
+    pub checksum: u16,
+    /// The time of this start.
     pub now: SystemTime,
 }
 
@@ -56,7 +58,7 @@ pub struct RegisterSchedule<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Registration {
-    /// The time of the first start of the schedule, in any process. Only later ticks count as missed.
+    /// The time of the first start with these times, in any process. Only later ticks count as missed.
     pub since: SystemTime,
     /// The only deduplication window that the queue accepts. Default: `None`, so that it accepts any.
     pub fixed_window: Option<Duration>,

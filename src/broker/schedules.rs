@@ -32,15 +32,6 @@ impl Definition {
             && self.message.headers() == other.message.headers();
         self.queue == other.queue && self.name == other.name && !is_same
     }
-
-    /// Returns the key of the first start. It changes with the times, so that new times have no missed tick.
-    fn key(&self) -> String {
-        let Self { name, times, .. } = self;
-        format!(
-            "windlass-schedule-{}",
-            Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{name}\n{times}").as_bytes())
-        )
-    }
 }
 
 /// The schedules that run on one connection.
@@ -79,8 +70,11 @@ impl Broker {
         definition: &Definition,
         now: SystemTime,
     ) -> Result<Registration> {
-        let (queue, key) = (&definition.queue, &definition.key());
-        let request = RegisterSchedule { queue, key, now };
+        let Definition { queue, name, times, .. } = definition;
+        let hash = |text: &str| Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes());
+        let (key, checksum) =
+            (&format!("windlass-schedule-{}", hash(name)), (hash(times).as_u128() % 1_000) as u16);
+        let request = RegisterSchedule { queue, key, checksum, now };
         self.call(START, |backend| backend.register_schedule(request)).await.map_err(name_queue(queue))
     }
 }

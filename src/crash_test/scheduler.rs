@@ -271,6 +271,11 @@ impl Scheduler {
                 );
             }
         }
+        if self.service.until.is_none() {
+            text.push_str(
+                "\nIf the service never rests, as with a schedule, end each run with `CrashTest::until`.",
+            );
+        }
         text + "\nIf the service only needs more time, raise `CrashTest::timeout`."
     }
 }

@@ -22,9 +22,13 @@ struct Search<'a, 'b> {
 }
 
 /// Runs the service without faults, then with each possible fault alone, and then with the faults of each seed.
-pub(super) async fn search(subject: &Subject<'_>, options: Options) -> Result<Report, FailedRun> {
+pub(super) async fn search(
+    subject: &Subject<'_>,
+    options: Options,
+    has_until: bool,
+) -> Result<Report, FailedRun> {
     let (seeds, replay) =
-        read_settings(&options).map_err(|cause| failure(&Plan::default(), Vec::new(), cause))?;
+        read_settings(&options, has_until).map_err(|cause| failure(&Plan::default(), Vec::new(), cause))?;
     let _hook = QuietHook::install();
     let mut search =
         Search { subject, options: Arc::new(options), baseline: Arc::default(), report: Report::default() };
@@ -76,9 +80,11 @@ fn failure(plan: &Plan, faults: Vec<String>, cause: String) -> FailedRun {
 }
 
 /// Returns the number of seeds, and the plan to repeat. The environment overrides the options.
-fn read_settings(options: &Options) -> Result<(u64, Option<Plan>), String> {
-    if options.messages.is_empty() {
-        return Err("The test has no messages. Add some with `CrashTest::publish`.".to_owned());
+fn read_settings(options: &Options, has_until: bool) -> Result<(u64, Option<Plan>), String> {
+    if options.messages.is_empty() && !has_until {
+        let text = "The test has no messages. Add some with `CrashTest::publish`, or wait for those of a schedule with \
+                    `CrashTest::until`.";
+        return Err(text.to_owned());
     }
     let seeds = variable(SEEDS_VARIABLE)?.map_or(Ok(options.seeds), |text| {
         text.parse().map_err(|_| format!("{SEEDS_VARIABLE} is {text:?}. Set it to a number."))

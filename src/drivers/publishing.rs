@@ -12,7 +12,13 @@ pub(crate) mod line;
 mod outage;
 #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 pub(crate) mod outcome;
-#[cfg(any(feature = "bullmq", feature = "postgres", feature = "redis", feature = "sqlite"))]
+#[cfg(any(
+    feature = "bullmq",
+    feature = "nats",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqlite"
+))]
 pub(crate) mod schedules;
 pub(crate) mod size;
 #[cfg(any(feature = "_socket", feature = "kafka"))]

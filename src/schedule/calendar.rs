@@ -131,13 +131,19 @@ impl Calendar {
 fn parse(expression: &str) -> Result<Cron> {
     let refuse = |cause: &dyn fmt::Display| {
         invalid(format!(
-            "the cron expression {:?} is invalid ({cause}); write the minute, hour, day, month and weekday, as in \
-             \"0 3 * * *\"",
+            "the cron expression {:?} is invalid ({cause}); write the minute (0-59), hour (0-23), day (1-31), month \
+             (1-12) and weekday (0-7 or SUN-SAT) with ascending ranges, as in \"0 3 * * *\", or a word such as \"@daily\", \
+             or use `Schedule::every`",
             shorten(expression, 60)
         ))
     };
     if expression.len() > LONGEST_EXPRESSION {
         return Err(refuse(&format_args!("it has more than {LONGEST_EXPRESSION} bytes")));
+    }
+    if has_oversized_step(expression) {
+        return Err(refuse(
+            &"a step is longer than its field, and starts again with each hour, day, month or year",
+        ));
     }
     let parser = CronParser::builder()
         .seconds(Seconds::Optional)
@@ -146,6 +152,16 @@ fn parse(expression: &str) -> Result<Cron> {
         // As in a crontab, a list of hours such as `0 2,14 * * *` also runs once for each when the clocks change.
         .fixed_time_rule(FixedTimeRule::NoWildcard);
     parser.build().parse(expression).map_err(|error| refuse(&error))
+}
+
+/// Returns true for a step such as the minutes `*/90`, which cron takes for every hour.
+fn has_oversized_step(expression: &str) -> bool {
+    // From the weekday to the second.
+    let mut fields = expression.split_whitespace().rev().zip([7, 12, 31, 24, 60, 60]);
+    fields.any(|(field, size)| {
+        let mut steps = field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
+        steps.any(|step| step > size)
+    })
 }
 
 fn check_interval(interval: Duration) -> Result<i64> {

@@ -7,7 +7,10 @@ use std::time::Duration;
 use super::calendar::{Calendar, HOUR, duration, length};
 
 /// The age up to which the latest tick still runs.
-const CATCH_UP: i64 = 24 * HOUR;
+const CATCH_UP: i64 = 30 * 24 * HOUR;
+
+/// The largest step back of the clock after which the schedule waits for the time at which it was.
+const STEP_BACK: i64 = 24 * HOUR;
 
 /// The age up to which a running process publishes every tick. So a busy moment skips none, and an outage causes no flood.
 const GRACE: i64 = 10_000;
@@ -41,7 +44,7 @@ impl Cursor {
     /// Moves past the ticks that are too old to run at `now`. Returns the first of them, if there are any.
     pub(super) fn skip_old(&mut self, now: i64) -> Option<i64> {
         // A clock that is set back repeats nothing. But one that was days ahead must not silence the schedule for that long.
-        if self.done > now + CATCH_UP {
+        if self.done > now + STEP_BACK {
             self.move_to(now);
         }
         let first = self.next.filter(|tick| *tick <= now - GRACE)?;

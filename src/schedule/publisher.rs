@@ -39,8 +39,8 @@ impl Publisher {
         calendar: Calendar,
     ) -> Result<Self> {
         let clock = broker.clock();
-        let now = millis(clock.wall());
-        let registration = broker.register_schedule(definition, UNIX_EPOCH + duration(now)).await?;
+        let wall = clock.wall();
+        let (registration, now) = (broker.register_schedule(definition, wall).await?, millis(wall));
         let Definition { queue, name, times, .. } = definition;
         tracing::info!(
             target: LOG, queue, schedule = name, times, next = calendar.first_after(now).map(text),
@@ -115,7 +115,7 @@ impl Publisher {
         let Definition { queue, name, message, .. } = &self.definition;
         // An operator can change a fixed window, and the queue then refuses the old one.
         if self.failures > 0 && self.fixed_window.is_some() {
-            let now = UNIX_EPOCH + duration(tick);
+            let now = self.clock.wall();
             self.fixed_window = self.broker.register_schedule(&self.definition, now).await?.fixed_window;
         }
         let tick = text(tick);

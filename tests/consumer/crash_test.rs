@@ -5,6 +5,7 @@ mod deployments;
 mod faults;
 mod handlers;
 mod results;
+mod schedules;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};

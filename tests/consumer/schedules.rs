@@ -128,18 +128,18 @@ async fn after_two_weeks_without_a_replica_only_the_latest_tick_runs() {
 
 #[tokio::test]
 async fn a_missed_tick_runs_only_within_the_window_of_its_broker() {
-    let weekly = Schedule::cron("report", "0 3 * * THU");
+    let yearly = Schedule::cron("report", "0 3 1 JAN *");
     for (broker, late, runs) in [
-        ("postgres", DAY - secs(1), true),
-        ("postgres", DAY, false),
+        ("postgres", 30 * DAY - secs(1), true),
+        ("postgres", 30 * DAY, false),
         ("nats", secs(59), true),
         ("nats", secs(60), false),
         ("sqs", secs(1), false),
     ] {
         let service = Service::like(broker);
-        drop(service.start(&weekly).await);
+        drop(service.start(&yearly).await);
         service.clock.advance(3 * HOUR + late).await;
-        let _schedule = service.start(&weekly).await;
+        let _schedule = service.start(&yearly).await;
         assert_eq!(service.ticks().len(), usize::from(runs), "{broker} after {late:?}");
     }
 }
@@ -166,6 +166,16 @@ async fn new_times_apply_at_once_and_share_their_ticks_with_the_old_ones() {
     drop(old);
     service.advance_to("01-01T09:00").await;
     assert_eq!(service.ticks(), ["01-01T03:00", "01-01T08:00"]);
+}
+
+#[tokio::test]
+async fn a_rollback_to_earlier_times_runs_no_past_tick() {
+    let service = Service::new();
+    for (expression, hours) in [("0 3 * * *", 25), ("0 2 * * *", 5), ("0 3 * * *", 1)] {
+        let _schedule = service.start(&Schedule::cron("report", expression)).await;
+        service.clock.advance(hours * HOUR).await;
+    }
+    assert_eq!(service.ticks(), ["01-01T03:00", "01-02T02:00"]);
 }
 
 #[tokio::test]
@@ -287,6 +297,7 @@ async fn a_mistake_is_refused_at_the_start() {
         (cron(""), "is invalid"),
         (cron("@reboot"), "is invalid"),
         (cron("*/0 * * * *"), "is invalid"),
+        (cron("*/90 * * * *"), "a step is longer than its field"),
         (cron("0 3 * * é"), "is invalid"),
         (cron(&"1,".repeat(100_000)), "more than 1000 bytes"),
         (cron("0 0 30 2 *"), "never matches"),

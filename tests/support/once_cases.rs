@@ -1,5 +1,6 @@
 //! Tests of `publish_once` for every broker that has it. [`once_tests`] runs all of them.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,7 +13,7 @@ use windlass::clock::{Clock, LONGEST_WAIT, SystemClock};
 use windlass::codec::Raw;
 use windlass::dead_letters::DeadLetters;
 use windlass::handler::Forward;
-use windlass::source::Nack;
+use windlass::source::{Delivery, Nack};
 use windlass::transfer::Transfer;
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer, Schedule};
 
@@ -314,29 +315,36 @@ pub async fn publishing_once_is_unsupported_and_points_to_the_inbox(broker: &Bro
 
 pub async fn a_schedule_runs_only_its_latest_missed_tick(broker: &Broker) {
     const INTERVAL: Duration = Duration::from_millis(200);
-    let start = async |queue: &str| Schedule::every("report", INTERVAL).start(broker, queue, "{}").await;
-    let error = start(&Trial::missing(broker, "schedule").queue).await.unwrap_err();
+    let start =
+        async |name, interval, queue: &str| Schedule::every(name, interval).start(broker, queue, "{}").await;
+    let error = start("report", INTERVAL, &Trial::missing(broker, "schedule").queue).await.unwrap_err();
     assert!(error.to_string().contains("does not exist"), "{error}");
 
     let (trial, deployed_at) = (Trial::new(broker, "schedule").await, SystemClock.wall());
-    drop(start(&trial.queue).await.unwrap());
+    for name in ["report", "rolled back"] {
+        drop(start(name, INTERVAL, &trial.queue).await.unwrap());
+    }
+    drop(start("rolled back", HOUR, &trial.queue).await.unwrap());
     let stopped_at = SystemClock.wall();
-    until("three ticks are missed", || ready(SystemClock.wall() > stopped_at + 3 * INTERVAL)).await;
-    let restarted_at = SystemClock.wall();
-    let _schedule = start(&trial.queue).await.unwrap();
+    // A broker rounds the first start up to a second.
+    until("ticks are missed", || ready(SystemClock.wall() > stopped_at + 8 * INTERVAL)).await;
+    let restarted_at = SystemClock.wall() - Duration::from_millis(1);
+    let _rolled_back = start("rolled back", INTERVAL, &trial.queue).await.unwrap();
+    let _report = start("report", INTERVAL, &trial.queue).await.unwrap();
     let running_at = SystemClock.wall();
 
-    let source = broker.source(&trial.queue).await.unwrap();
-    let first = loop {
-        let delivery = receive(&source).await;
-        let tick = delivery.message.tick().unwrap();
-        source.ack(delivery.receipt).await.unwrap();
+    let (source, mut firsts) = (broker.source(&trial.queue).await.unwrap(), BTreeMap::new());
+    while firsts.len() < 2 {
+        let Delivery { message, receipt, .. } = receive(&source).await;
+        source.ack(receipt).await.unwrap();
+        let (name, tick) = (message.id().split('@').next().unwrap(), message.tick().unwrap());
         assert!(tick >= deployed_at - Duration::from_millis(1), "a first deploy runs no past tick");
         if tick > stopped_at {
-            break tick;
+            firsts.entry(name.to_owned()).or_insert(tick);
         }
-    };
-    assert!(first + INTERVAL >= restarted_at - Duration::from_millis(1), "earlier missed ticks do not run");
-    assert!(first <= running_at || broker.system() == "aws_sqs", "the latest missed tick runs");
+    }
+    assert!(firsts["rolled back"] >= restarted_at, "other times run no past tick");
+    assert!(firsts["report"] + INTERVAL >= restarted_at, "earlier missed ticks do not run");
+    assert!(firsts["report"] <= running_at || broker.system() == "aws_sqs", "the latest missed tick runs");
     source.close().await.unwrap();
 }

@@ -17,7 +17,8 @@ const SWEEP: usize = 16;
 pub(super) struct Keys {
     ends: HashMap<String, Instant>,
     by_end: BTreeSet<(Instant, String)>,
-    schedules: HashMap<String, SystemTime>,
+    /// The checksum and the first start of each schedule.
+    schedules: HashMap<String, (u16, SystemTime)>,
 }
 
 impl Keys {
@@ -65,14 +66,14 @@ pub(super) fn publish(
 pub(super) fn register_schedule(
     kind: &BrokerKind,
     store: &mut Store,
-    RegisterSchedule { queue, key, now }: RegisterSchedule<'_>,
+    RegisterSchedule { queue, key, checksum, now }: RegisterSchedule<'_>,
 ) -> Result<Registration> {
     let queue = store.queue(queue).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
-    let first = *queue.keys.schedules.entry(key.to_owned()).or_insert(now);
-    Ok(Registration {
-        since: if kind.remembers_schedules { first } else { now },
-        fixed_window: kind.initial_window,
-    })
+    let stored = queue.keys.schedules.entry(key.to_owned()).or_insert((checksum, now));
+    if stored.0 != checksum || !kind.remembers_schedules {
+        *stored = (checksum, now);
+    }
+    Ok(Registration { since: stored.1, fixed_window: kind.initial_window })
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! The stream of a queue cannot hold it, because its consumers and its counts would see it.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -11,6 +11,7 @@ use super::connection::LIMIT;
 use super::{LOG, names, replicas};
 use crate::broker::{RegisterSchedule, Registration};
 use crate::clock::{SystemClock, within};
+use crate::drivers::publishing::schedules::{expiry, registration};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
 /// No queue has this stream, because their names escape `=`.
@@ -24,7 +25,7 @@ pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Res
     let name = names::stream(request.queue);
     let stream = api.stream(&name).await?.filter(|stream| stream.has_main_subject());
     let stream = stream.ok_or_else(|| api.error(ErrorKind::Unroutable, "the queue has no stream"))?;
-    let since = match first_start(api, format!("{SUBJECT}.{name}.{}", request.key), request.now).await {
+    let since = match first_start(api, format!("{SUBJECT}.{name}.{}", request.key), expiry(request)).await {
         Err(error) if !matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout) => {
             tracing::warn!(
                 target: LOG, queue = request.queue, stream = STREAM, error = %Escaped(Chain(&error)),
@@ -33,24 +34,27 @@ pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Res
             );
             request.now
         }
-        since => since?,
+        stored => registration(Some(stored?))?.since,
     };
     Ok(Registration { since, fixed_window: Some(Duration::from_nanos(stream.duplicate_window)) })
 }
 
-/// Replicas that start together may each add a message. Any of their times will do.
-async fn first_start(api: Api<'_>, subject: String, now: SystemTime) -> Result<SystemTime> {
+/// Returns the stored number. Replicas that start together may each store theirs, and any of them will do.
+async fn first_start(api: Api<'_>, subject: String, new: i64) -> Result<i64> {
     if api.stream(STREAM).await?.is_none() {
-        let config = json!({ "name": STREAM, "subjects": [format!("{SUBJECT}.>")], "max_bytes": MAX_BYTES });
+        let subjects = [format!("{SUBJECT}.>")];
+        let config = json!({ "name": STREAM, "subjects": subjects, "max_msgs_per_subject": 1, "max_bytes": MAX_BYTES });
         replicas::create_stream(api, STREAM, config, None).await?;
     }
-    if let Some(stored) = api.message(STREAM, 1, &subject).await? {
-        return humantime::parse_rfc3339(&String::from_utf8_lossy(&stored.data))
-            .map_err(|error| api.error(ErrorKind::Invalid, "the stored time is invalid").with_source(error));
+    let stored = api.message(STREAM, 1, &subject).await?;
+    let stored = stored.and_then(|stored| serde_json::from_slice::<i64>(&stored.data).ok());
+    if let Some(stored) = stored.filter(|stored| stored % 1_000 == new % 1_000) {
+        return Ok(stored);
     }
-    let time = humantime::format_rfc3339_millis(now).to_string();
-    let store = api.through_election(|| api.store(subject.clone().into(), b"", time.as_bytes()));
-    let stored = within(&SystemClock, LIMIT, store).await;
-    stored.ok_or_else(|| api.error(ErrorKind::Timeout, format!("stream \"{STREAM}\" did not reply")))??;
-    Ok(now)
+    let body = new.to_string();
+    let store = api.through_election(|| api.store(subject.clone().into(), b"", body.as_bytes()));
+    let confirmed = within(&SystemClock, LIMIT, store).await;
+    confirmed
+        .ok_or_else(|| api.error(ErrorKind::Timeout, format!("stream \"{STREAM}\" did not reply")))??;
+    Ok(new)
 }

@@ -1,5 +1,6 @@
 //! Fetches and settles the messages of one source.
 
+use std::collections::BTreeSet;
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
@@ -189,7 +190,7 @@ impl PostgresDriver {
             return Ok(None);
         }
         let keys = || batch.iter().map(|(token, ..)| (token.number, token.delivery));
-        let (numbers, deliveries): (Vec<_>, Vec<_>) = keys().unzip();
+        let (numbers, deliveries): (Vec<_>, Vec<_>) = BTreeSet::from_iter(keys()).into_iter().unzip();
         let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
         let statement = ACK.by(*self.row_key());
         let rows = self.member.connection()?.query_frequent("settle", &SETTLING, statement, &values).await?;

@@ -81,6 +81,10 @@ fn grants(operation: &str) -> &'static str {
         "publish once" => {
             "`GRANT INSERT ON windlass.messages` and `GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.keys`"
         }
+        "start schedule" => {
+            "`GRANT SELECT ON windlass.queues`, `GRANT INSERT ON windlass.messages` and \
+             `GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.keys`"
+        }
         "claim" | "subscribe" | "renew" | "close" => "`GRANT SELECT, INSERT, UPDATE ON windlass.queues`",
         "create queue" => "`GRANT INSERT ON windlass.queues` (only `SELECT` if the queues exist)",
         "create keyed queue" => "`GRANT SELECT, INSERT ON windlass.queues`",

@@ -25,11 +25,13 @@ use crate::source::DeadLetter;
 ///
 /// `migrations/6_priorities.sql` has the same text, because a statement uses the index only if it has its expression. It calls
 /// no function of ours, for which each user would need a grant. The operators for JSON would fail at a `\u0000` in any header.
+/// Each `LIKE` only saves the time of what follows it.
 macro_rules! priority {
     () => {
         r#"(CASE
         WHEN properties::text LIKE '%"windlass-priority"%'
-            AND properties::text !~ '"windlass-to-(queue|topic|exchange)"[[:space:]]*:[[:space:]]*[^n[:space:]]'
+            AND (properties::text NOT LIKE '%"windlass-to-%'
+                OR properties::text !~ '"windlass-to-(queue|topic|exchange)"[[:space:]]*:[[:space:]]*[^n[:space:]]')
         THEN substring(
             replace(properties::text, E'\\u', E'\\/')::json #>> '{headers,windlass-priority}'
             FROM '^[+]?0*(?:[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'

@@ -11,12 +11,14 @@ use crate::error::Result;
 
 const OPERATION: &str = "start schedule";
 
-/// The update changes nothing, but returns the row of a concurrent insert, which a `SELECT` would not see.
+/// The update also runs if it changes nothing, because a `SELECT` would not see the row of a concurrent insert.
 const REGISTER: &str = concat!(
     "INSERT INTO windlass.keys AS used SELECT name, $2, to_timestamp($3 / 1000.0) FROM ",
     live_queues!(),
     " WHERE name = $1
-    ON CONFLICT ON CONSTRAINT keys_pkey DO UPDATE SET expires_at = used.expires_at
+    ON CONFLICT ON CONSTRAINT keys_pkey DO UPDATE SET expires_at = CASE (extract(epoch FROM used.expires_at) * 1000)::int8 % 1000
+        WHEN $3 % 1000 THEN used.expires_at ELSE excluded.expires_at
+    END
     RETURNING (extract(epoch FROM expires_at) * 1000)::int8"
 );
 

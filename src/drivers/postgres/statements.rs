@@ -68,11 +68,11 @@ impl Statement {
 
 /// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
 ///
-/// `$1` has the numbers of the messages, and `$2` their deliveries.
+/// `$1` has the numbers of the messages in ascending order, and `$2` their deliveries. `width_bucket` is a binary search.
 pub(super) static ACK: Statement = Statement::new(
     "
 DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(
-    SELECT ctid FROM ONLY windlass.messages WHERE number = ANY($1) AND delivery = ($2)[array_position($1, number)]
+    SELECT ctid FROM ONLY windlass.messages WHERE number = ANY($1) AND delivery = ($2)[width_bucket(number, $1)]
     ORDER BY number FOR UPDATE SKIP LOCKED
 )) RETURNING number, delivery",
 );

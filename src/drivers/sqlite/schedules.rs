@@ -6,7 +6,10 @@ use crate::broker::{RegisterSchedule, Registration};
 use crate::drivers::publishing::schedules::{expiry, registration};
 use crate::error::Result;
 
-const INSERT: &str = "INSERT OR IGNORE INTO windlass_keys (queue, key, expires_at) VALUES (?1, ?2, ?3)";
+const INSERT: &str = "
+INSERT INTO windlass_keys (queue, key, expires_at) VALUES (?1, ?2, ?3)
+ON CONFLICT (queue, key) DO UPDATE SET expires_at = ?3 WHERE expires_at % 1000 <> ?3 % 1000";
+
 const READ: &str = "SELECT expires_at FROM windlass_keys WHERE queue = ?1 AND key = ?2";
 
 pub(super) async fn register(database: &Database, request: RegisterSchedule<'_>) -> Result<Registration> {

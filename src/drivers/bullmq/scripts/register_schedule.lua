@@ -1,4 +1,7 @@
--- Stores the number `ARGV[2]` in the field `ARGV[1]` of the queue, unless that exists. Returns the stored number.
+-- Stores the first start of a schedule in a field of the queue. `ARGV` has its key, and the number that
+-- `publishing/schedules.rs` describes. Returns the stored number.
 if is_missing() then return nil end
-if not call('HGET', KEYS[1], ARGV[1]) then call('HSET', KEYS[1], ARGV[1], ARGV[2]) end
-return tonumber(call('HGET', KEYS[1], ARGV[1]))
+local stored = tonumber(call('HGET', KEYS[1], ARGV[1]))
+if stored and stored % 1000 == ARGV[2] % 1000 then return stored end
+call('HSET', KEYS[1], ARGV[1], ARGV[2])
+return tonumber(ARGV[2])

@@ -26,9 +26,7 @@ impl Sorting {
             // The commands for dead letters rely on the order of arrival.
             _ if !kind.facts.has_priorities || is_dead_letter_queue(name) => Self::None,
             QueueSettings::Declared { spec, .. } => Self::RabbitMq(Levels::of(&spec.arguments, None)),
-            QueueSettings::Standard | QueueSettings::Keyed if kind.facts.system == "rabbitmq" => {
-                Self::RabbitMq(Levels::Quorum)
-            }
+            _ if kind.facts.system == "rabbitmq" => Self::RabbitMq(Levels::Quorum),
             _ => Self::Full,
         }
     }

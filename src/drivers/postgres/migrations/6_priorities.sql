@@ -2,7 +2,8 @@
 DECLARE
     priority constant text := $$(CASE
         WHEN properties::text LIKE '%"windlass-priority"%'
-            AND properties::text !~ '"windlass-to-(queue|topic|exchange)"[[:space:]]*:[[:space:]]*[^n[:space:]]'
+            AND (properties::text NOT LIKE '%"windlass-to-%'
+                OR properties::text !~ '"windlass-to-(queue|topic|exchange)"[[:space:]]*:[[:space:]]*[^n[:space:]]')
         THEN substring(
             replace(properties::text, E'\\u', E'\\/')::json #>> '{headers,windlass-priority}'
             FROM '^[+]?0*(?:[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'
