@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::consumer::RetryPolicy;
 
 /// `None` leaves a setting to the consumer.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "json"), allow(unreachable_pub))]
 pub struct RoutePolicy {
     pub(crate) retries: Option<RetryPolicy>,
     pub(crate) timeout: Option<Duration>,

@@ -7,7 +7,7 @@ use super::Found;
 use super::indexes::{INDEXES, LateIndex};
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, within};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::postgres::connection::Connection;
 use crate::postgres::migrations::{self, LATEST};
 use crate::postgres::server::Server;
@@ -82,8 +82,9 @@ async fn build_index(connection: &Connection, index: &LateIndex) -> Result<()> {
         if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
             tracing::info!(
                 target: "windlass::postgres",
-                "building the index for {purpose}; the build waits for all open transactions to end, but \
-                 does not block them"
+                "building the index for {}; the build waits for all open transactions to end, but \
+                 does not block them",
+                Escaped(purpose)
             );
             // An interrupted build leaves an invalid index.
             let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS windlass.{name}");
