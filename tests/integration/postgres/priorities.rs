@@ -262,7 +262,7 @@ async fn calls_grants_and_prepared_statements_outlast_the_migration() {
 
 #[tokio::test]
 async fn a_priority_is_refused_until_the_schema_is_migrated_but_a_copy_is_not() {
-    let (_, url, _) = released_database("unmigrated").await;
+    let (_, url, _) = released_database("unmigrated_priorities").await;
     let broker = connector(&url).auto_migrate(false).connect().await.unwrap();
     assert_fails(broker.publish("orders", job(9)).await, ErrorKind::Unsupported, COMMAND);
     assert_fails(broker.broadcast("news", job(9)).await, ErrorKind::Unsupported, COMMAND);
