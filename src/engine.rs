@@ -72,7 +72,7 @@ use crate::source::{
 /// A [`MessageSource`] on top of a [`Driver`].
 ///
 /// Dropping it closes it in the background. In `main` of a multi-threaded runtime, the drop waits up to 2 s for that. So
-/// it does in a task whose loop has dropped a delivery.
+/// it does in a task, if a stream has read the source.
 ///
 /// Its tasks run on the tokio runtime of the first `receive`, which must not end before the source is closed.
 pub struct Engine<D: Driver>(Arc<Shared<D>>);
@@ -137,6 +137,7 @@ impl<D: Driver> MessageSource for Engine<D> {
         }
         self.0.with(|state| {
             state.budget.limits = limits;
+            state.has_served_loop |= limits.reader.is_loop;
             self.0.publish(state);
         });
         true

@@ -14,6 +14,7 @@ mod drops;
 mod foreign_failure;
 mod keeper;
 mod keys;
+pub(crate) mod last_step;
 mod options;
 mod prefetch;
 mod receipt;

@@ -3,58 +3,52 @@
 //! So a stream keeps keys in order, isolates suspects and notices a stall by the same rules as a consumer. A loop counts as one
 //! worker that is free whenever it polls its stream, however many deliveries it holds.
 
-use std::slice;
-use std::sync::Arc;
+mod settling;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::join4;
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
 
 use super::control::{Control, State};
-use super::in_flight::{InFlight, Notes};
+use super::in_flight::InFlight;
 use super::intake::{self, Intake};
 use super::keys::KeyOf;
 use super::lifecycle;
 use super::losses;
 use super::neighbours;
-use super::on_result::default_on_result;
 use super::release;
-use super::report;
-use super::retry_limits::check_retries_of_stream;
-use super::retry_policy::RetryPolicy;
 use super::scheduler::{Mode, Step};
 use super::settings::Settings;
-use super::settle::retry_in_place;
-use super::status::Status;
-use super::verdict::Verdict;
 use super::watcher;
-use crate::backoff::Backoff;
 use crate::clock::within;
 use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
-use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
 use crate::source::{
-    Background, Drops, FREE_RETRIES, Health, MessageSource, Nack, REQUEUE_PAUSES, Reader, Settlement,
-    SourceState, innermost, key_facts, settle, tell_engine,
+    Background, Drops, Health, MessageSource, Nack, REQUEUE_PAUSES, Reader, Settlement, innermost, key_facts,
+    last_step, settle, tell_engine,
 };
-
-/// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
-const RETRY_DELAYS: Backoff =
-    Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
-
-/// The delay of a message whose result has requeued it before, as backpressure does.
-const REQUEUE_DELAY: Duration = Duration::from_secs(1);
 
 /// While the stream may not receive, the time between two checks whether the program has closed its source.
 const CLOSE_CHECK: Duration = Duration::from_secs(1);
+
+/// The longest time for which dropping a stream waits for its settlements. An engine repeats them for about as long.
+const LAST_SETTLEMENTS: Duration = Duration::from_secs(5);
 
 /// The state that a stream shares with its deliveries.
 pub(crate) struct Feed {
     control: Arc<Control>,
     key_of: Option<KeyOf>,
     background: Background,
+    /// Has a task for each settlement that the loop does not wait for. The scheduler limits their number.
+    unconfirmed: TaskTracker,
+    /// The runtime of those tasks.
+    runtime: OnceLock<Handle>,
     drops: Drops,
     /// True if the loop has dropped a delivery since it got the last one.
     has_dropped: AtomicBool,
@@ -81,7 +75,6 @@ impl Started {
     }
 }
 
-/// Gets messages.
 impl Feed {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
         let (control, key_of) = Settings::for_loop(source).connect();
@@ -90,6 +83,8 @@ impl Feed {
             control,
             key_of,
             background: Background::default(),
+            unconfirmed: TaskTracker::new(),
+            runtime: OnceLock::new(),
             has_dropped: AtomicBool::new(false),
             circling: AtomicU32::new(0),
             has_checked_policy: AtomicBool::new(false),
@@ -174,9 +169,14 @@ impl Feed {
         step
     }
 
-    /// Notes that the stream is gone. Its deliveries can still be settled.
+    /// Notes that the stream is gone, and waits for its unconfirmed settlements. Its deliveries can still be settled.
     pub(crate) fn end(&self) {
         self.control.set_mode(Mode::Stopping);
+        self.unconfirmed.close();
+        if let Some(runtime) = self.runtime.get().filter(|_| !self.unconfirmed.is_empty()) {
+            let unconfirmed = self.unconfirmed.clone();
+            last_step::run_and_wait(runtime, LAST_SETTLEMENTS, async move { unconfirmed.wait().await });
+        }
     }
 
     pub(crate) fn extend(&self, started: &Started) -> Caught {
@@ -200,122 +200,6 @@ async fn keep_house(control: Arc<Control>) {
     );
     if let Err(panic) = catch_async("receive", tasks).await {
         control.fail(panic);
-    }
-}
-
-/// Gives verdicts, and carries them out.
-impl Feed {
-    /// Gives the verdict for the result of the loop's work, as a consumer does.
-    pub(crate) fn decide_result(
-        &self,
-        started: &mut Started,
-        result: &Result<(), HandlerError>,
-        policy: &RetryPolicy,
-    ) {
-        let chosen = match default_on_result(result) {
-            // The loop has not asked for a requeue at once, which would put this message in front of the others each time.
-            Settlement::Nack(Nack::RequeueNow { cause }) if started.0.notes.immediate_returns > 0 => {
-                Nack::requeue_after(REQUEUE_DELAY, cause).into()
-            }
-            chosen => chosen,
-        };
-        started.0.verdict = self.control.decide(&started.0, Outcome::of(result), chosen, Some(policy), None);
-    }
-
-    /// Gives the verdict for a settlement that the loop has chosen. No retry policy applies.
-    pub(crate) fn decide_choice(&self, started: &mut Started, chosen: Settlement) {
-        let beyond = started.message().attempt().saturating_sub(FREE_RETRIES);
-        let chosen = match chosen {
-            Settlement::Nack(Nack::Retry { delay: None, cause }) if beyond > 0 => {
-                Nack::retry_after(RETRY_DELAYS.delay(beyond, 0), cause).into()
-            }
-            chosen => chosen,
-        };
-        started.0.verdict = self.control.decide(&started.0, Outcome::Done, chosen, None, None);
-    }
-
-    /// Warns if the first policy of the loop exceeds a limit of the queue.
-    pub(crate) fn check_policy(&self, policy: &RetryPolicy) {
-        if !self.has_checked_policy.swap(true, Relaxed) {
-            check_retries_of_stream(self.source(), policy);
-        }
-    }
-
-    /// Returns a message that the loop has dropped.
-    ///
-    /// A concurrent loop that ends at one message drops the others because of it, so only its first drop counts.
-    pub(crate) fn drop_delivery(&self, mut started: Started) {
-        let counts = !self.has_dropped.swap(true, Relaxed) && self.source().health() != Health::Closed;
-        let nack = match counts {
-            true => self.drops.nack(started.message(), &SourceState::of(self.source())),
-            false => Nack::requeue_now(Message::DROPPED),
-        };
-        started.0.verdict = Verdict::new(Outcome::Interrupted, nack);
-        drop(self.settle(started));
-    }
-
-    /// Starts to carry out the verdict. The future reports the result, and may be dropped.
-    pub(crate) fn settle(
-        &self,
-        Started(mut in_flight): Started,
-    ) -> impl Future<Output = Result<()>> + Send + use<> {
-        let control = Arc::clone(&self.control);
-        let settling = if control.rules.stays_in_place(&in_flight) {
-            control
-                .update(|state, now| lifecycle::end(&control, slice::from_mut(&mut in_flight), state, now));
-            retry_in_place(&control, in_flight);
-            None
-        } else {
-            Some((self.start_settlement(&mut in_flight), in_flight))
-        };
-        async move {
-            let Some((settling, in_flight)) = settling else { return Ok(()) };
-            let result = settling.await;
-            let is_usual = in_flight.is_acked() && in_flight.message.attempt() == 1;
-            if !(is_usual && result.is_ok() && in_flight.notes == Notes::default()) {
-                report::report(&control, slice::from_ref(&in_flight), slice::from_ref(&result), |_, _| ());
-            }
-            result
-        }
-    }
-
-    /// Passes a verdict to the source.
-    fn start_settlement(&self, in_flight: &mut Box<InFlight>) -> Caught {
-        let control = &*self.control;
-        let (receipt, is_waited_for) = control.update(|state, now| {
-            lifecycle::end(control, slice::from_mut(in_flight), state, now);
-            self.note_return(in_flight, state);
-            // Neither the next message of its key nor a suspect may overtake the settlement. Any other message saves a lock.
-            let is_waited_for =
-                in_flight.place.key.is_some() || state.scheduler.status(now) != Status::Running;
-            if !is_waited_for {
-                state.scheduler.leave(in_flight);
-            }
-            (state.keeper.remove(in_flight.id), is_waited_for)
-        });
-        let settling = settle(&*control.source, receipt, &in_flight.verdict.settlement);
-        if is_waited_for {
-            control.update(|state, _| state.scheduler.leave(in_flight));
-        }
-        settling
-    }
-
-    /// Counts a message that returns without a delay. If the loop does nothing else, it would run at full speed.
-    fn note_return(&self, in_flight: &InFlight, state: &mut State) {
-        match in_flight.verdict.returning() {
-            Some(nack) if nack.is_immediate() => {
-                let count =
-                    |notes: &mut Notes| notes.immediate_returns = notes.immediate_returns.saturating_add(1);
-                if state.notes.update(&in_flight.message, count).immediate_returns > FREE_RETRIES {
-                    self.circling.fetch_add(1, Relaxed);
-                }
-            }
-            Some(_) => self.circling.store(0, Relaxed),
-            None => {
-                self.circling.store(0, Relaxed);
-                state.stalls.note_finished_message();
-            }
-        }
     }
 }
 

@@ -42,6 +42,10 @@ impl StreamDelivery {
     /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
     /// The value in `Ok` must be [`Done`], as `()` is.
     ///
+    /// **This does not wait for the broker's confirmation**, so that a loop needs no round trip for each message. Dropping the
+    /// stream waits for it instead, for up to 5 s. If your next step depends on the confirmation, call [`ack`](Self::ack) or
+    /// [`nack`](Self::nack). On a current-thread runtime, a drop cannot wait, so `settle` does.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> windlass::Result<()> {
@@ -64,7 +68,8 @@ impl StreamDelivery {
     ///
     /// # Errors
     ///
-    /// Like [`MessageSource::nack`](crate::MessageSource::nack). The message is then delivered again, so a loop can go on.
+    /// Like [`MessageSource::nack`](crate::MessageSource::nack), but a failure that shows only later is just logged. The
+    /// message is then delivered again, so a loop can go on.
     pub fn settle<T: Done, E: Into<BoxError> + 'static>(
         mut self,
         result: Result<T, E>,
@@ -76,10 +81,16 @@ impl StreamDelivery {
             self.feed.decide_result(started, &result, policy);
             started.settlement().clone()
         });
-        async move { self.finish().await.map(|()| settlement) }
+        async move {
+            match self.started.take_if(|started| self.feed.may_go_on(started)) {
+                Some(started) => self.feed.settle_in_background(started).await?,
+                None => self.finish().await?,
+            }
+            Ok(settlement)
+        }
     }
 
-    /// Deletes the message from the queue.
+    /// Deletes the message from the queue, and waits for the result.
     ///
     /// # Errors
     ///

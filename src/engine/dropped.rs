@@ -1,70 +1,36 @@
 //! Closes a source that the program has dropped without closing it.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
-
-use parking_lot::Mutex;
-use tokio::runtime::{self, Handle, RuntimeFlavor};
 
 use super::driver::Driver;
 use super::shared::{LOG, Shared};
 use crate::clock::tracked;
 use crate::error::{Chain, Escaped};
+use crate::source::last_step;
 
 /// The longest time for which dropping a source blocks its thread.
 const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
 
 /// Closes the source in a task.
 ///
-/// When `main` returns, its runtime drops that task, and prefetched messages stay hidden until their lease ends. So
-/// this call waits for the task if that holds up no other task: outside of a task, while other threads run them.
+/// When `main` returns, its runtime drops that task, and prefetched messages stay hidden until their lease ends. So this
+/// call waits for the task, unless it runs in a task itself.
 ///
-/// A task waits, too, if its loop has dropped a delivery. Its error may be about to end `main`, and without the last
-/// settlement, the broker would count a crash.
+/// The task of a loop waits, too, because `main` may only be waiting for its end. Some brokers get the last acks when the
+/// source closes, and without the last settlement, a broker would count a crash. The queue of a subscriber ends anyway.
 pub(super) fn close<D: Driver>(shared: &Arc<Shared<D>>) {
     let Some(runtime) = shared.runtime().filter(|_| !shared.closed.initialized()) else { return };
-    let (ended, has_ended) = mpsc::sync_channel(0);
-    let messages = shared.with(|state| state.buffer.len() + state.batches.settling());
-    runtime.spawn(tracked(
-        &*shared.clock,
-        Closing { shared: Arc::clone(shared), messages, _ended: ended }.run(),
-    ));
+    let (messages, has_served_loop) =
+        shared.with(|state| (state.buffer.len() + state.batches.settling(), state.has_served_loop));
+    let closing = tracked(&*shared.clock, Closing { shared: Arc::clone(shared), messages }.run());
     let has_received = shared.runtime.get().is_some();
-    if !has_received || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
-        return;
-    }
-    // Nothing is sent. Each wait ends when the task drops the sender.
-    if tokio::task::try_id().is_none() {
-        let _ = has_ended.recv_timeout(BLOCKING_LIMIT);
-    } else if shared.with(|state| state.has_dropped_delivery)
-        && runtime.metrics().num_workers() > 1
-        && let Some(_blocking) = BlockedWorker::begin(&runtime)
-    {
-        // No other thread can take the task that was spawned last, so that must be an empty one.
-        runtime.spawn(async {});
-        let _ = has_ended.recv_timeout(BLOCKING_LIMIT);
-    }
-}
-
-/// The runtimes in which a worker waits for a source to close. A second one must not, because the closing needs a worker.
-static BLOCKED: Mutex<Vec<runtime::Id>> = Mutex::new(Vec::new());
-
-struct BlockedWorker(runtime::Id);
-
-impl BlockedWorker {
-    fn begin(runtime: &Handle) -> Option<Self> {
-        let mut blocked = BLOCKED.lock();
-        if blocked.contains(&runtime.id()) {
-            return None;
-        }
-        blocked.push(runtime.id());
-        Some(Self(runtime.id()))
-    }
-}
-
-impl Drop for BlockedWorker {
-    fn drop(&mut self) {
-        BLOCKED.lock().retain(|id| *id != self.0);
+    let may_end_main =
+        tokio::task::try_id().is_none() || has_served_loop && !shared.driver.facts().is_subscriber;
+    if has_received && may_end_main {
+        last_step::run_and_wait(&runtime, BLOCKING_LIMIT, closing);
+    } else {
+        runtime.spawn(closing);
     }
 }
 
@@ -73,7 +39,6 @@ struct Closing<D: Driver> {
     shared: Arc<Shared<D>>,
     /// The number of messages that the source held when it was dropped.
     messages: usize,
-    _ended: mpsc::SyncSender<()>,
 }
 
 impl<D: Driver> Closing<D> {

@@ -55,7 +55,6 @@ impl<D: Driver> Shared<D> {
                 if let Settlement::Nack(nack) = settlement
                     && nack.cause().code() == Message::DROPPED
                 {
-                    state.has_dropped_delivery = true;
                     self.driver
                         .note_drop(&claim.token, &message.clone().marked_as_dropped().with_id_origin());
                 }

@@ -45,8 +45,8 @@ pub(super) struct State<T> {
     pub(super) keys: KeyWatch,
     /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
-    /// True once a loop has dropped a delivery.
-    pub(super) has_dropped_delivery: bool,
+    /// True once a stream has read this source.
+    pub(super) has_served_loop: bool,
     /// The error that ends all receiving, after a task has died and left this state incomplete.
     pub(super) fatal: Option<Error>,
     pub(super) fetch_size: BatchSize,
@@ -123,7 +123,7 @@ impl<T> State<T> {
             crashes: CrashWatch::new(lost_connections, now),
             keys: KeyWatch::default(),
             postponements: RecentMessages::default(),
-            has_dropped_delivery: false,
+            has_served_loop: false,
             fatal: None,
             fetch_size: BatchSize::Unlimited,
             parallel,

@@ -25,5 +25,6 @@ mod refusals;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;
+mod unconfirmed;
 mod wrapper_mistakes;
 mod wrappers;

@@ -1,13 +1,15 @@
-//! A loop that ends its program with `?` at a bad message, and closes nothing.
+//! A loop that ends its program with `break`, or with `?` at a bad message, and closes nothing.
 
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
+use windlass::consumer::RetryPolicy;
 use windlass::error::BoxError;
-use windlass::{Broker, Message};
+use windlass::{Broker, HandlerError, Message};
 
 use super::logs::{Logs, log_to};
-use super::wait::bounded;
+use super::wait::{bounded, is_empty, until};
 
 const GOOD: usize = 10;
 
@@ -45,19 +47,23 @@ async fn consume(url: String, queue: &str, received: Received) -> Result<(), Box
     Ok(())
 }
 
-/// Runs the program on its own runtime, which ends with it, as that of `#[tokio::main]` does.
-async fn run(url: &str, queue: &'static str, place: Place, received: &Received, logs: &Logs) {
-    let consuming = Box::pin(consume(url.to_owned(), queue, received.clone()));
+/// Runs a program on its own runtime, which ends with it, as that of `#[tokio::main]` does.
+async fn run_main<T: Send + 'static>(place: Place, logs: &Logs, main: BoxFuture<'static, T>) -> T {
     let logs = logs.clone();
     let program = spawn_blocking(move || {
         let _guard = log_to(logs);
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         match place {
-            Place::Main => runtime.block_on(consuming),
-            Place::Task => runtime.block_on(runtime.spawn(consuming)).unwrap(),
+            Place::Main => runtime.block_on(main),
+            Place::Task => runtime.block_on(runtime.spawn(main)).unwrap(),
         }
     });
-    if let Err(error) = program.await.unwrap() {
+    program.await.unwrap()
+}
+
+async fn run(url: &str, queue: &'static str, place: Place, received: &Received, logs: &Logs) {
+    let consuming = Box::pin(consume(url.to_owned(), queue, received.clone()));
+    if let Err(error) = run_main(place, logs, consuming).await {
         assert!(error.is::<std::num::ParseIntError>(), "{error}");
     }
 }
@@ -97,4 +103,37 @@ pub async fn check_keeps_order(url: &str, queue: &'static str) {
     }
     assert_eq!(*received.borrow(), ["bad"; 3]);
     assert!(logs.count(r#"id="bad""#) >= 2, "{}", logs.text());
+}
+
+/// The loop of the README, which ends after `count` messages. Returns their numbers.
+async fn settle_some(url: String, queue: &str, count: usize) -> Vec<usize> {
+    let broker = windlass::open(&url).await.unwrap();
+    let (policy, mut numbers) = (RetryPolicy::default(), Vec::new());
+    let mut deliveries = broker.source(queue).await.unwrap().deliveries();
+    while let Some(delivery) = bounded("a message arrives", deliveries.try_next()).await.unwrap() {
+        numbers.push(delivery.message().id().parse().unwrap());
+        delivery.settle(Ok::<_, HandlerError>(()), &policy).await.unwrap();
+        if numbers.len() == count {
+            break;
+        }
+    }
+    numbers
+}
+
+/// Checks that programs which end right after a `settle` handle each message once.
+pub async fn check_break_repeats_nothing(url: &str) {
+    const EACH: usize = 100;
+    let (broker, queue) = (windlass::open(url).await.unwrap(), "breaks");
+    broker.create_queue(queue).await.unwrap();
+    let messages = (0..3 * EACH).map(|number| Message::new("{}").with_id(number.to_string()));
+    broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    let mut numbers = Vec::new();
+    for place in [Place::Main, Place::Task, Place::Main] {
+        numbers.extend(
+            run_main(place, &Logs::default(), Box::pin(settle_some(url.to_owned(), queue, EACH))).await,
+        );
+    }
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..3 * EACH));
+    until("all messages are acked", || is_empty(&broker, queue)).await;
 }

@@ -40,3 +40,9 @@ async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     let server = start(&[]).await;
     crate::support::exits::check_gets_past(&url(&server)).await;
 }
+
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    let server = start(&[]).await;
+    crate::support::exits::check_break_repeats_nothing(&url(&server)).await;
+}

@@ -119,6 +119,12 @@ async fn a_loop_that_ends_at_a_record_keeps_the_order_of_its_partition() {
     crate::support::exits::check_keeps_order(&server.url("exits"), "exits").await;
 }
 
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    let server = Kafka::shared().await;
+    crate::support::exits::check_break_repeats_nothing(&server.url("breaks")).await;
+}
+
 /// A partition fills only its part of the prefetch. The failing messages alone would take 200 s at 50 calls a second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; see `tests/run long`"]

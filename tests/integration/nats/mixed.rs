@@ -55,6 +55,12 @@ async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     crate::support::exits::check_gets_past(&server.url()).await;
 }
 
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    let server = Nats::start().await;
+    crate::support::exits::check_break_repeats_nothing(&server.url()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by the tests of killers"]
 async fn child_that_aborts() {

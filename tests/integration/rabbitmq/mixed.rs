@@ -62,3 +62,9 @@ async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     let (node, _broker) = broker_with("any").await;
     crate::support::exits::check_gets_past(&node.uri()).await;
 }
+
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    let (node, _broker) = broker_with("any").await;
+    crate::support::exits::check_break_repeats_nothing(&node.uri()).await;
+}

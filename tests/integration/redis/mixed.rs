@@ -56,3 +56,8 @@ async fn killers_among_healthy_messages_are_dead_lettered_once() {
 async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     crate::support::exits::check_gets_past(&shared_url().await).await;
 }
+
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    crate::support::exits::check_break_repeats_nothing(&shared_url().await).await;
+}
