@@ -69,7 +69,7 @@ use crate::clock::Clock;
 use crate::connection::Compression;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::message::trace::are_spans_enabled;
+use crate::message::trace::Spans;
 use crate::queue::{check_existing_name, missing};
 use crate::source::{MessageSource, ReadStats, SourceOptions, describe};
 
@@ -235,6 +235,13 @@ impl Broker {
         (self.0.facts.needs_serial_publishing)(queue)
     }
 
+    /// Returns true if this message keeps its place among concurrent publishes to a queue that has just confirmed one.
+    pub(crate) fn keeps_place(&self, queue: &str, message: &Message) -> bool {
+        self.max_unconfirmed(queue) > 1
+            && self.0.facts.serial_size.is_none_or(|size| message.size() < size)
+            && !message.has_own_key_in(queue)
+    }
+
     /// Returns the number of publishes that can run at once, and still keep their order.
     pub(crate) fn max_unconfirmed(&self, queue: &str) -> usize {
         let facts = &self.0.facts;
@@ -264,7 +271,10 @@ impl Broker {
 
     /// Returns the span for publishing a message, and the message as a first attempt in that span.
     fn start_span(&self, destination: &str, message: Message) -> (Span, Message) {
-        let span = if are_spans_enabled() { self.send_span(destination, &message) } else { Span::none() };
+        let span = match Spans::wanted() {
+            Spans::Full => self.send_span(destination, &message),
+            Spans::Short | Spans::None => Span::none(),
+        };
         let message = message.with_id_origin().with_attempt(1).with_unsettled_deliveries(0);
         let message = span.in_scope(|| message.traced());
         (span, message)

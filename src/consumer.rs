@@ -2,11 +2,12 @@
 //!
 //! # Spans
 //!
-//! Each call of a handler runs in a span `process <queue>` with the field names of OpenTelemetry's [conventions for
-//! messaging](https://github.com/open-telemetry/semantic-conventions/tree/v1.39.0/docs/messaging). With
-//! `trace_context_layer!` in your subscriber, the parent of this span is the span that published the message.
+//! Each call of a handler runs in a span `process`, so the lines that it logs show the id of its message in
+//! `messaging.message.id`. The span of a batch has `messaging.batch.message_count` instead.
 //!
-//! Each message of a batch has such a span, too. The handler runs in a further span, which links to them.
+//! With `trace_context_layer!` in your subscriber, the span has all fields of OpenTelemetry's [conventions for
+//! messaging](https://github.com/open-telemetry/semantic-conventions/tree/v1.39.0/docs/messaging). A publish then has a span
+//! `send`, which becomes the parent of `process`. Each message of a batch has a span, too, and that of the batch links to them.
 
 #![expect(clippy::vec_box, reason = "a message moves between collections many times, mostly under the lock")]
 

@@ -47,10 +47,8 @@ impl Caller {
         };
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
         let mut contexts = Batch::with_capacity(batch.len());
-        batch.iter_mut().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
-        let spans =
-            batch.iter().filter(|in_flight| in_flight.call.is_made).map(|in_flight| &in_flight.call.span);
-        let (span, mut results) = (span::of_call(&self.control, spans), Batch::new());
+        batch.iter().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
+        let (span, mut results) = (span::begin(&self.control, batch), Batch::new());
         select(
             pin!(self.call(&mut contexts, &first, &mut results).instrument(span)),
             pin!(self.control.interrupt.cancelled()),
@@ -80,15 +78,14 @@ impl Caller {
     /// Adds the context of a message, if it may reach the handler. All messages of a batch share `token`.
     fn begin(
         &self,
-        in_flight: &mut InFlight,
+        in_flight: &InFlight,
         origin: &Arc<Origin>,
         token: Option<&CancellationToken>,
         contexts: &mut Batch<Context>,
     ) {
         let Some(record) = in_flight.call.record.clone() else { return };
         lifecycle::announce(&self.control, in_flight);
-        let InFlight { message, call, place, .. } = in_flight;
-        call.span = span::of_message(&self.control, message);
+        let InFlight { message, place, .. } = in_flight;
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));
         contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));
     }

@@ -1,4 +1,4 @@
-//! The spans of a consumer, with the field names of OpenTelemetry.
+//! The spans of a consumer.
 
 use std::mem::replace;
 
@@ -6,12 +6,12 @@ use tracing::Span;
 use tracing::field::{Empty, display};
 
 use super::control::Control;
-use super::in_flight::InFlight;
+use super::in_flight::{Batch, InFlight};
 use super::verdict::Verdict;
 use crate::error::Escaped;
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
-use crate::message::trace::{are_spans_enabled, set_sender};
+use crate::message::trace::{Spans, set_sender};
 
 /// The target of spans and logs about calls.
 pub(super) const LOG: &str = "windlass::consumer::worker";
@@ -33,10 +33,34 @@ macro_rules! process_span {
     };
 }
 
-pub(super) fn of_message(control: &Control, message: &Message) -> Span {
-    if !are_spans_enabled() {
+/// Returns the span for a call of these messages. With full spans, each message keeps one of its own until its verdict.
+///
+/// The span of a batch links to them, and the call of a single message runs in that of the message.
+pub(super) fn begin(control: &Control, batch: &mut [Box<InFlight>]) -> Span {
+    let spans = Spans::wanted();
+    if spans == Spans::None {
         return Span::none();
     }
+    let mut called = Batch::from_iter(batch.iter_mut().filter(|in_flight| in_flight.call.is_made));
+    match (spans, &mut called[..]) {
+        (Spans::Full, [only]) => {
+            only.call.span = of_message(control, &only.message);
+            only.call.span.clone()
+        }
+        (Spans::Full, all) => {
+            let span = process_span!(control, messaging.batch.message_count = all.len());
+            for in_flight in all {
+                in_flight.call.span = of_message(control, &in_flight.message);
+                span.follows_from(&in_flight.call.span);
+            }
+            span
+        }
+        (_, [only]) => tracing::info_span!(target: LOG, "process", messaging.message.id = only.message.id()),
+        (_, all) => tracing::info_span!(target: LOG, "process", messaging.batch.message_count = all.len()),
+    }
+}
+
+fn of_message(control: &Control, message: &Message) -> Span {
     let span = process_span!(
         control,
         messaging.message.id = message.id(),
@@ -51,27 +75,12 @@ pub(super) fn of_message(control: &Control, message: &Message) -> Span {
     span
 }
 
-/// Returns the span for a call: that of its only message, or a new one that links to the spans of all.
-pub(super) fn of_call<'a>(control: &Control, messages: impl Iterator<Item = &'a Span> + Clone) -> Span {
-    if let (Some(only), None) = (messages.clone().next(), messages.clone().nth(1)) {
-        return only.clone();
-    }
-    if !are_spans_enabled() {
-        return Span::none();
-    }
-    let span = process_span!(control, messaging.batch.message_count = messages.clone().count());
-    for message in messages {
-        span.follows_from(message);
-    }
-    span
-}
-
 /// Records the verdict in the span of a message, and closes the span.
 pub(super) fn end(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
-    let span = replace(&mut call.span, Span::none());
-    if span.is_disabled() {
+    if call.span.is_disabled() {
         return;
     }
+    let span = replace(&mut call.span, Span::none());
     span.record("windlass.outcome", outcome.name());
     span.record("windlass.settlement", display(Escaped(settlement)));
     if let Outcome::Failed(error) = outcome {

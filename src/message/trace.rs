@@ -25,6 +25,10 @@ mod otel {
     }
 
     pub(crate) fn set_sender(_: &Span, _: &Message) {}
+
+    pub(crate) fn is_propagated() -> bool {
+        false
+    }
 }
 
 #[cfg(feature = "opentelemetry")]
@@ -215,10 +219,26 @@ impl Message {
     }
 }
 
-/// Returns false if no subscriber can want the span of a message.
-///
-/// Without a subscriber, `tracing` would turn each span and each of its updates into a line for the `log` crate.
-#[inline]
-pub(crate) fn are_spans_enabled() -> bool {
-    tracing::Level::INFO <= tracing::level_filters::LevelFilter::current()
+/// The spans that the subscriber gets for a message.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Spans {
+    /// No subscriber can want one. `tracing` would turn each span and each of its updates into a line for the `log` crate.
+    None,
+    /// Only a call has a span, with the id of its message. A logger formats each field at once, even if it prints no line.
+    Short,
+    /// Calls and publishes have spans with the fields of OpenTelemetry.
+    Full,
+}
+
+impl Spans {
+    #[inline]
+    pub(crate) fn wanted() -> Self {
+        if tracing::Level::INFO > tracing::level_filters::LevelFilter::current() {
+            Self::None
+        } else if otel::is_propagated() {
+            Self::Full
+        } else {
+            Self::Short
+        }
+    }
 }

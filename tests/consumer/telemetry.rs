@@ -1,7 +1,10 @@
+use std::sync::{Arc, Mutex};
+
 use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use opentelemetry::trace::{SpanKind, Status, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
+use tracing::span::{Attributes, Id};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -91,4 +94,30 @@ async fn metrics_have_a_bounded_set_of_labels() {
         assert!(page.contains(line), "{line} is missing in\n{page}");
     }
     assert!(page.lines().count() < 60, "{page}");
+}
+
+/// Collects the names and the fields of all spans.
+#[derive(Clone, Default)]
+struct SpanFields(Arc<Mutex<Vec<String>>>);
+
+impl<S: tracing::Subscriber> Layer<S> for SpanFields {
+    fn on_new_span(&self, span: &Attributes<'_>, _: &Id, _: tracing_subscriber::layer::Context<'_, S>) {
+        self.0.lock().unwrap().push(format!("{} {}", span.metadata().name(), span.values()));
+    }
+}
+
+#[tokio::test]
+async fn without_the_trace_context_layer_only_a_call_has_a_span_with_the_id() {
+    let spans = SpanFields::default();
+    let _guard = log_to(spans.clone());
+    let memory = MemoryBroker::new();
+    let orders = memory.queue("orders");
+    memory.broker().publish("orders", Message::new("").with_id("order-7")).await.unwrap();
+    let ship = async |_: Bytes, _: Context| {
+        assert_eq!(tracing::Span::current().metadata().unwrap().name(), "process");
+        anyhow::Ok(())
+    };
+    let _consumer = QueueConsumer::with_codec(orders.source(), Raw, ship).start().unwrap();
+    orders.until(|orders| orders.acked() == 1).await.unwrap();
+    assert_eq!(*spans.0.lock().unwrap(), [r#"process {messaging.message.id: "order-7"}"#]);
 }

@@ -14,7 +14,8 @@ use crate::message::Message;
 /// Returns a `tracing` layer that continues OpenTelemetry traces through queues.
 ///
 /// With it, a publish writes the current trace context into the headers `traceparent` and `tracestate`, and the span of a
-/// handler call becomes a child of the span that sent its message. Add it beside the layer of `tracing-opentelemetry`:
+/// handler call becomes a child of the span that sent its message. Both get the [fields](crate::consumer#spans) of
+/// OpenTelemetry. Add it beside the layer of `tracing-opentelemetry`:
 ///
 /// ```
 /// use opentelemetry::trace::TracerProvider;
@@ -97,6 +98,11 @@ impl Propagation {
     fn of(span: &Span) -> Option<Self> {
         span.with_subscriber(|(_, subscriber)| subscriber.downcast_ref::<Self>().copied())?
     }
+}
+
+/// Returns true if the current subscriber has the layer.
+pub(crate) fn is_propagated() -> bool {
+    tracing::dispatcher::get_default(|subscriber| subscriber.is::<Propagation>())
 }
 
 /// Returns the trace context of the current span.
