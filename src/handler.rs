@@ -40,7 +40,7 @@ pub use state::WithState;
 #[cfg(feature = "tower")]
 pub use tower::{service, service_with};
 
-pub(crate) use context::{Origin, Stoppable};
+pub(crate) use context::{Origin, Owner};
 #[cfg(feature = "confluent-avro")]
 pub(crate) use decoder::DecodeAsync;
 pub(crate) use decoder::Decoder;
@@ -158,6 +158,20 @@ pub trait Handler<T>: Send + Sync + 'static {
     {
         self.handle(payload, context)
     }
+
+    /// The same as [`handle_owned`](Self::handle_owned), for the outermost handler of a consumer. No code of the program
+    /// follows it within the call, so it may free its worker before it ends.
+    #[doc(hidden)]
+    fn handle_outermost(
+        &self,
+        payload: T,
+        context: Context,
+    ) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send
+    where
+        T: 'static,
+    {
+        self.handle_owned(payload, context)
+    }
 }
 
 #[diagnostic::do_not_recommend]
@@ -212,6 +226,13 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
         T: 'static,
     {
         (**self).handle_owned(payload, context).await
+    }
+
+    async fn handle_outermost(&self, payload: T, context: Context) -> Result<H::Output, HandlerError>
+    where
+        T: 'static,
+    {
+        (**self).handle_outermost(payload, context).await
     }
 
     fn inner_handler(&self) -> Option<InnerHandler<'_>> {

@@ -50,7 +50,7 @@ impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
                     return Results::None;
                 }
             };
-            Results::One(match self.0.handle_owned(payload, contexts.swap_remove(0)).await {
+            Results::One(match self.0.handle_outermost(payload, contexts.swap_remove(0)).await {
                 Ok(output) => Ok(Box::new(output)),
                 Err(error) => Err(error),
             })

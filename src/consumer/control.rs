@@ -27,7 +27,7 @@ use super::successes::Successes;
 use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
-use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Routes, Stoppable};
+use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Routes};
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
@@ -132,6 +132,8 @@ impl State {
 pub(super) struct View {
     pub(super) status: Status,
     pub(super) concurrency: usize,
+    /// The number of tasks that workers need, also for calls that have freed theirs.
+    pub(super) worker_tasks: usize,
     pub(super) deadline: Option<Instant>,
     pub(super) is_releasing: bool,
     pub(super) may_release: bool,
@@ -145,9 +147,17 @@ pub(super) struct View {
     pub(super) idle_since: Option<Instant>,
 }
 
-impl Stoppable for Control {
+impl Owner for Control {
     fn begin_stop(&self) {
         self.set_mode(Mode::Stopping);
+    }
+
+    fn begin_forwarding(&self, bytes: usize) -> bool {
+        self.update(|state, _| state.scheduler.begin_forwarding(bytes))
+    }
+
+    fn end_forwarding(&self, bytes: usize) {
+        self.update(|state, _| state.scheduler.forwarding.end(bytes));
     }
 }
 
@@ -157,6 +167,7 @@ impl Control {
         let view = View {
             status: Status::Running,
             concurrency: rules.concurrency,
+            worker_tasks: rules.concurrency,
             deadline: None,
             is_releasing: false,
             may_release: false,
@@ -308,6 +319,7 @@ impl Control {
         let next = View {
             status,
             concurrency: scheduler.concurrency(),
+            worker_tasks: scheduler.concurrency() + scheduler.forwarding.peak(),
             deadline: earliest(scheduler.deadline(now), stalls.next_check()),
             is_releasing: scheduler.is_releasing(),
             may_release: scheduler.may_release(),

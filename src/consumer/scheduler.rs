@@ -10,6 +10,7 @@
 //! ```
 
 mod backlog;
+mod forwarding;
 mod gate;
 mod isolation;
 mod rate;
@@ -28,6 +29,7 @@ pub(super) use rate::RateLimit;
 pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
+use self::forwarding::Forwarding;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
 use self::rates::Rates;
@@ -56,7 +58,7 @@ pub(super) enum Step {
 
 /// The messages of a consumer.
 ///
-/// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a
+/// A call has one message, or a batch. No call starts while `concurrency` calls have a worker. At most `per_key` messages of a
 /// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
 /// no waiting message may start, or once after each retry in place. Call [`advance`](Self::advance) after each change, and at the
 /// [`deadline`](Self::deadline).
@@ -64,6 +66,7 @@ pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
     pub(super) rates: Rates,
+    pub(super) forwarding: Forwarding,
     /// True while the broker has only messages that wait for their keys.
     are_keys_blocking: bool,
     backlog: Backlog,
@@ -181,7 +184,8 @@ impl Scheduler {
 
     /// Returns the number of free workers. A loop can always take another message.
     fn free(&self) -> usize {
-        if self.rules.reader.is_loop { 1 } else { self.rules.concurrency.saturating_sub(self.running) }
+        let busy = self.running.saturating_sub(self.forwarding.calls());
+        if self.rules.reader.is_loop { 1 } else { self.rules.concurrency.saturating_sub(busy) }
     }
 
     /// Returns the number of calls, or of the deliveries that a loop holds.
@@ -392,6 +396,7 @@ impl Scheduler {
             rules,
             gate: Gate::new(),
             rates: Rates::default(),
+            forwarding: Forwarding::default(),
             are_keys_blocking: false,
             backlog: Backlog::new(rules.per_key),
             releases: Releases::default(),
@@ -478,7 +483,12 @@ impl Scheduler {
         self.backlog.push(in_flight);
     }
 
-    /// Frees the worker of a call. A batch has succeeded if one of its messages has.
+    /// Frees the worker of a call that only waits for the confirmation of `bytes`. Returns false if there is no room for it.
+    pub(super) fn begin_forwarding(&mut self, bytes: usize) -> bool {
+        self.forwarding.begin(bytes, self.started_bytes, &self.rules)
+    }
+
+    /// Ends a call, which frees its worker. A batch has succeeded if one of its messages has.
     pub(super) fn finish(&mut self, batch: &[Box<InFlight>], has_succeeded: bool) {
         self.running -= 1;
         self.settling += batch.len();

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 
 use super::call::Caller;
-use super::control::{Control, LOG};
+use super::control::{Control, LOG, View};
 use super::drain::{Tasks, drain};
 use super::idle;
 use super::keys::KeyOf;
@@ -113,12 +113,16 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             control.read(|state| control.source.set_prefetch(state.scheduler.rules().prefetch()));
         }
         // Workers beyond a lowered limit stay, and are idle.
-        while tasks.workers.len() < concurrency {
+        while tasks.workers.len() < view.worker_tasks {
             tasks.workers.spawn(tracked(&*control.clock, Arc::clone(&workers).run(Duration::ZERO)));
         }
+        let has_changed = |later: View| {
+            later.status == Status::Stopping
+                || (later.concurrency, later.worker_tasks) != (concurrency, view.worker_tasks)
+        };
         tokio::select! {
             biased;
-            () = control.until(|later| later.status == Status::Stopping || later.concurrency != concurrency) => {}
+            () = control.until(has_changed) => {}
             Some(ended) = tasks.workers.join_next() => match ended {
                 Ok(Ok(())) => {}
                 Ok(Err(failed)) => control.fail(failed),

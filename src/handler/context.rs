@@ -36,7 +36,7 @@ pub(crate) struct Origin {
     pub(crate) broker: Option<Broker>,
     /// The parent of the tokens of these calls.
     pub(crate) shutdown: CancellationToken,
-    pub(crate) consumer: Option<Weak<dyn Stoppable>>,
+    pub(crate) consumer: Option<Weak<dyn Owner>>,
     /// False if the broker counts each delivery as an attempt.
     pub(crate) has_exact_attempts: bool,
     /// Tells the consumer that its handler acks in its own transaction.
@@ -45,8 +45,26 @@ pub(crate) struct Origin {
 }
 
 /// A consumer, as its handlers see it.
-pub(crate) trait Stoppable: Send + Sync {
+pub(crate) trait Owner: Send + Sync {
     fn begin_stop(&self);
+
+    /// Lets another call start in place of one that only waits for the confirmation of this many bytes. Returns false if
+    /// too many do.
+    fn begin_forwarding(&self, bytes: usize) -> bool;
+
+    fn end_forwarding(&self, bytes: usize);
+}
+
+/// While it exists, its call does not count towards `max_concurrent`.
+pub(super) struct FreeWorker {
+    consumer: Arc<dyn Owner>,
+    bytes: usize,
+}
+
+impl Drop for FreeWorker {
+    fn drop(&mut self) {
+        self.consumer.end_forwarding(self.bytes);
+    }
 }
 
 impl Context {
@@ -130,6 +148,12 @@ impl Context {
     /// Returns the context for another call, which has a separate event and the same token.
     pub(super) fn fork(self) -> Self {
         Self { record: self.record.fork(), cancellation: Some(self.token().clone()), ..self }
+    }
+
+    /// Frees the worker of a call that only waits for the confirmation of this many bytes, if the consumer has room for it.
+    pub(super) fn free_worker(&self, bytes: usize) -> Option<FreeWorker> {
+        let consumer = self.origin.consumer.as_ref()?.upgrade()?;
+        consumer.begin_forwarding(bytes).then(|| FreeWorker { consumer, bytes })
     }
 
     pub(super) fn group(&self) -> Option<&str> {

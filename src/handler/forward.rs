@@ -1,11 +1,15 @@
+//! The messages that a handler returns, and the wrapper that gives them their ids.
+
+mod pipeline;
+
 use std::collections::HashMap;
 use std::sync::Once;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
+use self::pipeline::{Outgoing, Pipeline};
 use super::{Context, Handler, HandlerError, InnerHandler};
 use crate::broker::Broker;
 use crate::codec::Codec;
@@ -134,6 +138,10 @@ impl Forward {
     ///
     /// If a payload cannot be encoded, or the broker cannot take such a message, the handled message is dead-lettered.
     /// If the broker is closed, it is requeued. After any other error, it is retried.
+    ///
+    /// A consumer starts its next call while the broker confirms, so one worker is enough for a distant broker. Up to 256
+    /// messages can wait like this, and a crash repeats them. Each keeps its key until it is acked. For this, pass the result
+    /// of `with` to the consumer as it is, and put other wrappers around `handler`.
     pub fn with<T: Send + 'static>(
         broker: Broker,
         handler: impl Handler<T, Output = Self>,
@@ -155,7 +163,7 @@ impl Forward {
 }
 
 struct Forwarding<H> {
-    broker: Broker,
+    pipeline: Pipeline,
     scope: Option<String>,
     handler: H,
     inbox_warning: Once,
@@ -163,7 +171,31 @@ struct Forwarding<H> {
 
 impl<H> Forwarding<H> {
     fn new(broker: Broker, scope: Option<String>, handler: H) -> Self {
-        Self { broker, scope, handler, inbox_warning: Once::new() }
+        Self { pipeline: Pipeline::new(broker), scope, handler, inbox_warning: Once::new() }
+    }
+
+    /// Gives each message its id, its key and its trace context.
+    fn prepare(&self, forward: Forward, context: &Context) -> Result<Vec<Outgoing>, HandlerError> {
+        if !forward.messages.is_empty() && context.record().has_inbox.load(Ordering::Relaxed) {
+            self.inbox_warning.call_once(|| warn_of_inbox(context.queue()));
+        }
+        let identity = context.message().identity();
+        let scope = self.scope.as_deref().or(context.group());
+        let mut positions = HashMap::<String, u32>::new();
+        let mut messages = Vec::with_capacity(forward.messages.len());
+        for (queue, message, delay) in forward.messages {
+            let message = message.map_err(HandlerError::invalid_output)?;
+            let position = positions.entry(queue.clone()).or_default();
+            *position += 1;
+            let mut source =
+                [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
+            source.extend(scope.into_iter().flat_map(|scope| ["\0", scope]));
+            let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
+            let message = message.with_derived_id(id, &identity).with_randomness_of(context.message());
+            let message = context.carry(message).or_key_of(context.message());
+            messages.push(Outgoing { queue, message, delay });
+        }
+        Ok(messages)
     }
 }
 
@@ -180,39 +212,15 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
 
     async fn handle(&self, payload: T, context: Context) -> Result<(), HandlerError> {
         let forward = self.handler.handle_owned(payload, context.clone()).await?;
-        if forward.messages.is_empty() {
-            return Ok(());
-        }
-        if context.record().has_inbox.load(Ordering::Relaxed) {
-            self.inbox_warning.call_once(|| warn_of_inbox(context.queue()));
-        }
-        let identity = context.message().identity();
-        let scope = self.scope.as_deref().or(context.group());
-        let mut positions = HashMap::<String, u32>::new();
-        let mut messages = Vec::with_capacity(forward.messages.len());
-        for (queue, message, delay) in forward.messages {
-            let message = message.map_err(HandlerError::invalid_output)?;
-            let position = positions.entry(queue.clone()).or_default();
-            *position += 1;
-            let mut source =
-                [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
-            source.extend(scope.into_iter().flat_map(|scope| ["\0", scope]));
-            let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
-            let message = message.with_derived_id(id, &identity).with_randomness_of(context.message());
-            messages.push((queue, context.carry(message).or_key_of(context.message()), delay));
-        }
-        let one_by_one = messages.iter().any(|(queue, ..)| self.broker.needs_serial_publishing(queue));
-        let published = messages.into_iter().map(|(queue, message, delay)| {
-            let broker = &self.broker;
-            async move {
-                match delay {
-                    Duration::ZERO => broker.publish(&queue, message).await,
-                    delay => broker.publish_after(&queue, message, delay).await,
-                }
-            }
-        });
-        let at_once = if one_by_one { 1 } else { 100 };
-        stream::iter(published).buffered(at_once).try_collect().await.map_err(classify)
+        self.pipeline.publish(self.prepare(forward, &context)?).await.map_err(classify)
+    }
+
+    async fn handle_outermost(&self, payload: T, context: Context) -> Result<(), HandlerError> {
+        let forward = self.handler.handle_owned(payload, context.clone()).await?;
+        self.pipeline
+            .publish_without_worker(self.prepare(forward, &context)?, &context)
+            .await
+            .map_err(classify)
     }
 
     fn inner_handler(&self) -> Option<InnerHandler<'_>> {

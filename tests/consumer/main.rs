@@ -18,6 +18,7 @@ mod exits;
 mod exporters;
 mod first_program;
 mod forward;
+mod forward_overlap;
 mod http;
 mod idle;
 mod inbox;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerEvent, Journal, RetryPolicy};
 use windlass::dead_letters::DeadLetters;
+use windlass::handler::Forward;
 use windlass::source::{Delivery, Nack};
 use windlass::{
     BatchConsumer, BatchContext, Broker, ConsumerHandle, Context, HandlerError, Message, MessageSource,
@@ -40,6 +42,7 @@ macro_rules! handler_tests {
                 a_failing_route_and_an_unknown_kind_hold_up_no_other: $broker,
                 a_job_stops_when_idle_and_later_runs_get_its_retry: $broker,
                 long_retries_outlast_an_outage_a_deploy_and_a_broken_replica: $broker,
+                one_worker_forwards_in_order: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -225,6 +228,26 @@ pub async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {
     for delivery in held {
         delivery.ack().await.unwrap();
     }
+}
+
+/// The calls overlap while the broker confirms their messages. Those must still arrive in the order of the calls.
+pub async fn one_worker_forwards_in_order(broker: &Broker) {
+    const COUNT: usize = 400;
+    let (source, next) = (filled(broker, "handlers-forward", COUNT).await, "handlers-forwarded");
+    broker.create_queue(next).await.unwrap();
+    let calls = AtomicUsize::new(0);
+    let pass_on = move |_: usize, _: Context| {
+        let message = Message::new(calls.fetch_add(1, Relaxed).to_string()).with_key("one");
+        std::future::ready(Ok::<_, HandlerError>(Forward::new().publish(next, message)))
+    };
+    let consumer = QueueConsumer::new(source, Forward::with(broker.clone(), pass_on)).start().unwrap();
+    until("all messages are forwarded", async || consumer.stats().acked == COUNT as u64).await;
+    consumer.stop().await;
+
+    let forwarded = broker.source(next).await.unwrap().payloads::<usize>().take(COUNT);
+    let numbers = forwarded.and_then(async |(number, delivery)| delivery.ack().await.map(|()| number));
+    let numbers: Vec<_> = bounded("all messages arrive", numbers.try_collect()).await.unwrap();
+    assert_eq!(numbers, Vec::from_iter(0..COUNT));
 }
 
 pub async fn a_job_stops_when_idle_and_later_runs_get_its_retry(broker: &Broker) {

@@ -25,11 +25,21 @@ mixed_tests! {
 handler_tests! {
     async { broker(shared_server().await) },
     async { broker(shared_server().await) };
+    skip one_worker_forwards_in_order: "a standard queue has no order";
 }
 
 #[tokio::test]
 async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     crate::support::exits::check_gets_past(&crate::url(shared_server().await, "long_polls=false")).await;
+}
+
+#[tokio::test]
+async fn a_loop_that_ends_main_with_break_repeats_no_message() {
+    crate::support::exits::check_break_repeats_nothing(&crate::url(
+        shared_server().await,
+        "long_polls=false",
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
