@@ -39,11 +39,37 @@ impl BatchSize {
     }
 }
 
-/// A kind of action with separate batches, so that an ack never waits for a slow retry.
+/// The number of lanes for acks.
+const ACK_LANES: usize = 4;
+
+/// The shortest call that shows a distant broker. A near one gains more from larger batches than from overlapping ones.
+const DISTANT: Duration = Duration::from_millis(2);
+
+/// A sequence of batches. Acks have their own lanes, so that they never wait for a slow retry.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Lane {
-    Acks,
-    Others,
+pub(super) struct Lane(usize);
+
+impl Lane {
+    const OTHERS: Self = Self(ACK_LANES);
+}
+
+/// The times of the calls for acks.
+#[derive(Default)]
+struct RoundTrips {
+    shortest: Option<Duration>,
+    last: Duration,
+}
+
+impl RoundTrips {
+    fn add(&mut self, took: Duration) {
+        self.shortest = Some(self.shortest.map_or(took, |shortest| shortest.min(took)));
+        self.last = took;
+    }
+
+    /// Returns true if the calls spend their time on the way. If the broker is busy instead, they slow each other down.
+    fn are_distant(&self) -> bool {
+        self.shortest.is_some_and(|shortest| shortest >= DISTANT && self.last < shortest * 3 / 2)
+    }
 }
 
 /// Actions with their tokens `T`, as the driver takes them, and a value `P` of the caller for each.
@@ -52,8 +78,16 @@ pub(super) type Batch<T, P> = (Vec<(T, Action)>, Vec<P>);
 /// The actions that have started and not ended.
 ///
 /// A lane sends one batch at a time, in the order of its actions. It is `Idle` only while it has no actions.
+///
+/// An ack that just misses a batch takes two round trips. If the next message of its key waits for it, that halves the
+/// throughput on a distant broker. So the lanes for acks then take turns, and their batches overlap.
 pub(super) struct Batches<T, P> {
-    lanes: [LaneState<T, P>; 2],
+    lanes: [LaneState<T, P>; ACK_LANES + 1],
+    /// The lane for the next ack. It changes only in [`next`](Self::next), so the acks of one call share a lane.
+    acks: Lane,
+    round_trips: RoundTrips,
+    /// True if messages wait for the ack of the last one with their key.
+    pub(super) are_acks_awaited: bool,
     settling: usize,
 }
 
@@ -87,8 +121,14 @@ fn within_copy_limit<T>(actions: &[(T, Action)]) -> usize {
 impl<T, P> Batches<T, P> {
     pub(super) fn new() -> Self {
         let line =
-            || LaneState { waiting: Batch::default(), progress: Progress::Idle, size: BatchSize::Unlimited };
-        Self { lanes: [line(), line()], settling: 0 }
+            |_| LaneState { waiting: Batch::default(), progress: Progress::Idle, size: BatchSize::Unlimited };
+        Self {
+            lanes: std::array::from_fn(line),
+            acks: Lane(0),
+            round_trips: RoundTrips::default(),
+            are_acks_awaited: false,
+            settling: 0,
+        }
     }
 
     /// Returns the number of deliveries whose settlement has started but not ended.
@@ -102,9 +142,9 @@ impl<T, P> Batches<T, P> {
 
     /// Adds an action. Returns its lane if the lane was idle, and needs a task.
     pub(super) fn push(&mut self, token: T, action: Action, value: P) -> Option<Lane> {
-        let lane = if matches!(action, Action::Remove) { Lane::Acks } else { Lane::Others };
+        let lane = if matches!(action, Action::Remove) { self.acks } else { Lane::OTHERS };
         self.settling += usize::from(is_settlement(&action));
-        let line = &mut self.lanes[lane as usize];
+        let line = &mut self.lanes[lane.0];
         line.waiting.0.push((token, action));
         line.waiting.1.push(value);
         (line.progress == Progress::Idle).then(|| {
@@ -115,9 +155,12 @@ impl<T, P> Batches<T, P> {
 
     /// Ends the last batch of a lane, which `took` this long. Moves the next one into the empty `batch`, or returns false.
     pub(super) fn next(&mut self, lane: Lane, took: Duration, batch: &mut Batch<T, P>) -> bool {
-        let line = &mut self.lanes[lane as usize];
+        let line = &mut self.lanes[lane.0];
         if let Progress::Sent { actions, settlements } = line.progress {
             self.settling -= settlements;
+            if self.are_acks_awaited && lane != Lane::OTHERS {
+                self.round_trips.add(took);
+            }
             // Some drivers give up after half of the limit.
             if took >= CALL_LIMIT / 2 {
                 line.size.was_slow(actions);
@@ -134,7 +177,7 @@ impl<T, P> Batches<T, P> {
         }
         let mut size = line.size.limit(actions.len());
         let mut settlements = size;
-        if lane == Lane::Others {
+        if lane == Lane::OTHERS {
             size = within_copy_limit(&actions[..size]);
             settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
         }
@@ -142,6 +185,9 @@ impl<T, P> Batches<T, P> {
         if size < actions.len() {
             line.waiting.0.extend(actions.drain(size..));
             line.waiting.1.extend(values.drain(size..));
+        }
+        if lane == self.acks && self.are_acks_awaited && self.round_trips.are_distant() {
+            self.acks = Lane((lane.0 + 1) % ACK_LANES);
         }
         true
     }
@@ -166,7 +212,7 @@ mod tests {
             for _ in 0..600 {
                 batches.push((), action.clone(), ());
             }
-            Vec::from_iter(std::iter::from_fn(|| next_size(&mut batches, Lane::Others, Duration::ZERO)))
+            Vec::from_iter(std::iter::from_fn(|| next_size(&mut batches, Lane::OTHERS, Duration::ZERO)))
         };
         assert_eq!(sizes(Action::Retry { message: Message::new(""), delay: Duration::ZERO }), [256, 256, 88]);
         assert_eq!(sizes(Action::DeadLetter(Message::new(""))), [256, 256, 88]);
@@ -178,13 +224,37 @@ mod tests {
         let mut batches = Batches::new();
         let actions = [Action::Remove, Action::Remove, Action::Extend, Action::Requeue];
         let tasks = actions.map(|action| batches.push((), action, ()));
-        assert_eq!(tasks, [Some(Lane::Acks), None, Some(Lane::Others), None]);
-        for (lane, settling) in [(Lane::Acks, 3), (Lane::Others, 1)] {
+        assert_eq!(tasks, [Some(Lane(0)), None, Some(Lane::OTHERS), None]);
+        for (lane, settling) in [(Lane(0), 3), (Lane::OTHERS, 1)] {
             assert_eq!(next_size(&mut batches, lane, Duration::ZERO), Some(2));
             assert_eq!((batches.settling(), batches.is_idle()), (settling, false));
             assert_eq!(next_size(&mut batches, lane, Duration::ZERO), None);
         }
         assert_eq!((batches.settling(), batches.is_idle()), (0, true));
+    }
+
+    /// Returns the lanes that 6 single acks start, after calls that took this many milliseconds.
+    fn started_lanes(are_acks_awaited: bool, calls: &[u64]) -> usize {
+        let mut batches = Batches { are_acks_awaited, ..Batches::new() };
+        for millis in calls {
+            let lane = batches.push((), Action::Remove, ()).unwrap();
+            next_size(&mut batches, lane, Duration::ZERO);
+            next_size(&mut batches, lane, Duration::from_millis(*millis));
+        }
+        let start = |_: &u8| {
+            let lane = batches.push((), Action::Remove, ());
+            lane.is_some_and(|lane| next_size(&mut batches, lane, Duration::ZERO).is_some())
+        };
+        (0..6).filter(start).count()
+    }
+
+    #[test]
+    fn batches_of_acks_overlap_only_if_keys_wait_for_a_distant_broker_that_keeps_up() {
+        assert_eq!(started_lanes(true, &[20, 25]), 4);
+        assert_eq!(started_lanes(false, &[20, 25]), 1);
+        for calls in [&[][..], &[1, 1], &[20, 40]] {
+            assert_eq!(started_lanes(true, calls), 1, "{calls:?}");
+        }
     }
 
     #[test]
@@ -194,7 +264,7 @@ mod tests {
             for _ in 0..8 {
                 batches.push((), Action::Remove, ());
             }
-            next_size(&mut batches, Lane::Acks, Duration::from_secs(seconds)).unwrap()
+            next_size(&mut batches, Lane(0), Duration::from_secs(seconds)).unwrap()
         });
         assert_eq!(sizes, [8, 4, 2, 2, 4, 8]);
     }

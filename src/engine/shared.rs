@@ -142,8 +142,9 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Brings the watched state up to date. Call this after each fetch, look and sweep, and after new limits.
-    pub(super) fn publish(&self, state: &State<D::Token>) {
+    pub(super) fn publish(&self, state: &mut State<D::Token>) {
         let (facts, lease) = (self.driver.facts(), self.lease.get());
+        state.batches.are_acks_awaited = state.budget.limits.ordered || facts.keys.max_per_key.is_some();
         self.watched.send_if_modified(|watched| {
             let before = (watched.capabilities.lease, watched.are_keys_blocking);
             watched.capabilities.lease = lease;

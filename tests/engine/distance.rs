@@ -75,3 +75,22 @@ async fn batches_are_full_with_and_without_keys() {
         assert_eq!(*sizes.lock().unwrap(), [100; 30]);
     }
 }
+
+#[tokio::test]
+async fn each_key_gets_nearly_one_message_for_each_round_trip() {
+    let (source, clock) = far(SECOND / 10);
+    // The calls end at different times, so their acks would often miss a batch.
+    let handler = async |_: Bytes, context: Context| {
+        let number: u64 = context.message().id().parse()?;
+        context.clock().sleep(Duration::from_micros(number * 7_919 % 1_000)).await;
+        anyhow::Ok(())
+    };
+    let key = |message: &Message| Some(message.id().parse::<u32>().unwrap() % 16);
+    let consumer =
+        QueueConsumer::with_codec(source, Raw, handler).max_concurrent(16).ordered_by(key).start().unwrap();
+    clock.advance(SECOND).await;
+    let before = consumer.stats().acked;
+    clock.advance(SECOND * 2).await;
+    let keys_per_round_trip = (consumer.stats().acked - before) / 100;
+    assert!(keys_per_round_trip >= 13, "{keys_per_round_trip}");
+}
