@@ -87,7 +87,8 @@ impl Inbox {
 
     /// The statement for a [key](Self::key) on SQLite. It affects one row for a new message, and none for a duplicate.
     ///
-    /// A duplicate waits for the write lock, so give your connections a `busy_timeout`.
+    /// Compiling it costs more than running it, so keep it prepared: with `prepare_cached` in rusqlite, while sqlx does that
+    /// by itself. A duplicate waits for the write lock, so give your connections a `busy_timeout`.
     pub const SQLITE: &str = "INSERT INTO windlass_inbox (key, expires_at) \
         VALUES (substr(?1, 1, 32), CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) + substr(?1, 34)) \
         ON CONFLICT (key) DO UPDATE SET expires_at = excluded.expires_at \

@@ -112,7 +112,7 @@ mod with_inbox {
         cents: i64,
         context: &windlass::Context,
     ) -> anyhow::Result<()> {
-        if sql.execute(Inbox::SQLITE, [INBOX.key(context)?])? == 0 {
+        if sql.prepare_cached(Inbox::SQLITE)?.execute([INBOX.key(context)?])? == 0 {
             return Ok(()); // a duplicate
         }
         sql.execute("UPDATE account SET balance = balance - ?1", [cents])?;
@@ -147,7 +147,7 @@ mod with_outbox {
         cents: i64,
         context: &windlass::Context,
     ) -> anyhow::Result<()> {
-        if sql.execute(Inbox::SQLITE, [INBOX.key(context)?])? == 0 {
+        if sql.prepare_cached(Inbox::SQLITE)?.execute([INBOX.key(context)?])? == 0 {
             return Ok(()); // a duplicate
         }
         sql.execute("UPDATE account SET balance = balance - ?1", [cents])?;
