@@ -17,7 +17,7 @@ use crate::job::Job;
 use crate::meter::{Measurement, Meter};
 use crate::support::bounded;
 use crate::tally::Tally;
-use crate::traffic::{BAD, CROWD, Handler, KEY, Order, Traffic};
+use crate::traffic::{BAD, CROWD, Handler, KEY, Order, Reader, Traffic};
 
 /// Consumes the traffic, and measures until all healthy messages are acked.
 pub(crate) async fn run(job: &Job, traffic: Traffic) -> Measurement {
@@ -59,7 +59,7 @@ pub(crate) async fn run(job: &Job, traffic: Traffic) -> Measurement {
 }
 
 /// Reads the meter. On Kafka, a rate counts from the first record, because joining a group takes seconds.
-fn read(job: &Job, meter: &Meter, tally: &Tally) -> Measurement {
+pub(crate) fn read(job: &Job, meter: &Meter, tally: &Tally) -> Measurement {
     let skips_join = job.driver == "kafka" && job.task.traffic().bad == 0;
     tally.first().filter(|_| skips_join).unwrap_or(meter).read(tally.count())
 }
@@ -70,7 +70,7 @@ pub(crate) fn start(
     traffic: Traffic,
     tally: &'static Tally,
 ) -> ConsumerHandle {
-    if traffic.is_batched {
+    if traffic.reader == Reader::BatchConsumer {
         return start_batched(source, traffic, tally);
     }
     let handler = traffic.handler;

@@ -9,11 +9,11 @@ use windlass::Broker;
 use crate::consumer;
 use crate::drivers::{self, Address, DRIVERS, Driver, Plain};
 use crate::meter::Measurement;
-use crate::traffic::Traffic;
+use crate::traffic::{Reader, Traffic};
 #[cfg(feature = "postgres")]
 use crate::workloads::aging;
 use crate::workloads::publish::Publishing;
-use crate::workloads::{idle, keyed, latency, publish, shared_limit};
+use crate::workloads::{idle, keyed, latency, publish, readers, shared_limit};
 
 /// The argument that turns the bench into a client. The next one is a [`Job`] as JSON.
 pub(crate) const FLAG: &str = "--job";
@@ -109,6 +109,7 @@ impl Task {
 pub(crate) struct Job {
     pub(crate) driver: String,
     pub(crate) is_plain: bool,
+    pub(crate) has_logger: bool,
     pub(crate) address: Address,
     pub(crate) queue: String,
     pub(crate) task: Task,
@@ -116,8 +117,16 @@ pub(crate) struct Job {
 
 impl Job {
     pub(crate) async fn run(&self) -> Measurement {
+        if self.has_logger {
+            // The standard output carries the measurement.
+            tracing_subscriber::fmt().with_writer(std::io::sink).init();
+        }
         let measurement = match self.task {
-            Task::Consume(traffic) => consumer::run(self, traffic).boxed_local(),
+            Task::Consume(traffic) => match traffic.reader {
+                Reader::Consumer | Reader::BatchConsumer => consumer::run(self, traffic).boxed_local(),
+                Reader::Forward => readers::run_forward(self, traffic).boxed_local(),
+                Reader::Deliveries | Reader::Payloads => readers::run_loop(self, traffic).boxed_local(),
+            },
             Task::Publish(publishing, time, _) => publish::run(self, publishing, time).boxed_local(),
             Task::Burst { count, bytes } => publish::run_burst(self, count, bytes).boxed_local(),
             #[cfg(feature = "rabbitmq")]

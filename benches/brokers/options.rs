@@ -15,6 +15,7 @@ const FLAGS: &str = "flags:
   --seconds=S     sets the length of a turn for rates and latency; default: 1
   --quick         runs one small turn, to check that the bench works
   --alone         omits the plain client
+  --logger        adds windlass with the logger of the README
   --peers         adds apalis on sqlite, postgres and redis, graphile-worker and River on postgres, and
                   BullMQ on redis and bullmq; for `keyed`, pg-boss on postgres and GroupMQ on redis;
                   for `json`, shove on classic, kafka, nats and redis; for `drain-mixed`, graphile-worker
@@ -32,6 +33,7 @@ pub(crate) struct Options {
     pub(crate) is_quick: bool,
     pub(crate) is_alone: bool,
     pub(crate) is_together: bool,
+    pub(crate) has_logger: bool,
     has_peers: bool,
     /// This bench as built from another commit. `benches/compare` sets it.
     pub(crate) baseline: Option<PathBuf>,
@@ -47,6 +49,7 @@ impl Options {
                 ("--bench", "") => {} // added by cargo
                 ("--quick", "") => options.is_quick = true,
                 ("--alone", "") => options.is_alone = true,
+                ("--logger", "") => options.has_logger = true,
                 ("--peers", "") => options.has_peers = true,
                 ("--together", "") => options.is_together = true,
                 ("--turns", turns) => {

@@ -17,6 +17,19 @@ pub(crate) fn rates(stage: &Stage<'_>, case: &str, sides: &[Side], results: &[Ve
     }
 }
 
+/// Prints the rate of each case of one side, relative to the first case.
+pub(crate) fn cases<'a>(
+    stage: &Stage<'_>,
+    side: &Side,
+    names: impl Iterator<Item = &'a str>,
+    results: &[Vec<Measurement>],
+) {
+    for (name, turns) in names.zip(results) {
+        let ratio = median(turns, Measurement::rate) / median(&results[0], Measurement::rate);
+        line(stage, name, side.name(), &format!("{}  {ratio:.2} times the first rate", rate(turns)));
+    }
+}
+
 /// Describes the median rate, its range, and the CPU time.
 pub(crate) fn rate(turns: &[Measurement]) -> String {
     let rates = Sorted::new(turns.iter().map(Measurement::rate));

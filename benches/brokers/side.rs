@@ -23,6 +23,8 @@ const TURN_LIMIT: Duration = Duration::from_secs(600);
 #[derive(Clone, PartialEq)]
 pub(crate) enum Side {
     Windlass,
+    /// windlass with the logger of the README.
+    Logged,
     /// The executable of this bench from another commit.
     Baseline(PathBuf),
     Plain,
@@ -34,6 +36,7 @@ impl Side {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Windlass => "windlass",
+            Self::Logged => "with a logger",
             Self::Baseline(_) => "baseline",
             Self::Plain => "plain client",
             Self::Peer(name) => name,
@@ -48,7 +51,7 @@ impl Side {
     /// Starts the process under another program, such as valgrind. `prefix` has that program and its arguments.
     pub(crate) fn spawn_under(&self, prefix: &[&str], job: &Job, direct_port: u16) -> Client {
         let program = match self {
-            Self::Windlass | Self::Plain => std::env::current_exe().unwrap(),
+            Self::Windlass | Self::Logged | Self::Plain => std::env::current_exe().unwrap(),
             Self::Baseline(program) => program.clone(),
             Self::Peer(_) => PEERS.into(),
         };

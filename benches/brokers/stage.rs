@@ -65,9 +65,11 @@ impl<'a> Stage<'a> {
         Self { driver, host, round_trip, workload, options }
     }
 
-    /// Returns windlass, and its baseline if there is one.
+    /// Returns windlass, and if the options ask for them, the same with a logger and its baseline.
     pub(crate) fn versions(&self) -> Vec<Side> {
-        [Side::Windlass].into_iter().chain(self.options.baseline.clone().map(Side::Baseline)).collect()
+        let logged = self.options.has_logger.then_some(Side::Logged);
+        let baseline = self.options.baseline.clone().map(Side::Baseline);
+        [Side::Windlass].into_iter().chain(logged).chain(baseline).collect()
     }
 
     /// Returns the versions of windlass, and the plain client.
@@ -134,6 +136,7 @@ impl<'a> Stage<'a> {
             (server.url(port, &queue), port)
         });
         let address = Address { url, port };
-        Job { driver: self.driver.name.into(), is_plain: *side == Side::Plain, address, queue, task }
+        let (is_plain, has_logger) = (*side == Side::Plain, *side == Side::Logged);
+        Job { driver: self.driver.name.into(), is_plain, has_logger, address, queue, task }
     }
 }

@@ -53,6 +53,18 @@ pub(crate) enum Order {
     KeysIgnored,
 }
 
+/// The way in which the program gets its messages. All but the first have only healthy ones, and do no work.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Reader {
+    Consumer,
+    BatchConsumer,
+    /// A consumer whose handler forwards each message to another queue.
+    Forward,
+    /// The loop of the README.
+    Deliveries,
+    Payloads,
+}
+
 /// The work of the handler for a small message. A large one always takes 20 ms.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Handler {
@@ -91,8 +103,7 @@ pub(crate) struct Traffic {
 
     pub(crate) handler: Handler,
     pub(crate) workers: usize,
-    /// True for a `BatchConsumer`, which has only healthy messages and an empty handler.
-    pub(crate) is_batched: bool,
+    pub(crate) reader: Reader,
     /// The number of parallel loops of the plain client. Only for SQS.
     pub(crate) loops: usize,
     pub(crate) order: Order,
@@ -117,7 +128,7 @@ impl Traffic {
         is_compressed: false,
         handler: Handler::Empty,
         workers: 16,
-        is_batched: false,
+        reader: Reader::Consumer,
         loops: 1,
         order: Order::None,
         max_per_key: None,

@@ -12,6 +12,7 @@ mod cost;
 #[cfg(feature = "all")]
 mod dead_letters;
 mod drain;
+mod features;
 pub(crate) mod idle;
 mod inbox;
 mod json;
@@ -24,6 +25,7 @@ pub(crate) mod outages;
 pub(crate) mod overhead;
 mod priorities;
 pub(crate) mod publish;
+pub(crate) mod readers;
 #[cfg(feature = "postgres")]
 pub(crate) mod relay;
 #[cfg(feature = "rabbitmq")]
@@ -88,6 +90,24 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "RabbitMQ: the same with one retry for each message",
         runs_on: |broker| matches!(broker, "rabbitmq" | "classic" | "amqp10"),
         measure: |stage| Box::pin(drain::measure_retries(stage)),
+    },
+    Workload {
+        name: "readers",
+        summary: "the same with a loop over a stream and with `Forward`, beside a consumer with 1 worker",
+        runs_on: |_| true,
+        measure: |stage| Box::pin(readers::measure(stage)),
+    },
+    Workload {
+        name: "few-keys",
+        summary: "the same in the order of 1 and of 16 keys",
+        runs_on: |broker| broker != "sqs",
+        measure: |stage| Box::pin(readers::measure_few_keys(stage)),
+    },
+    Workload {
+        name: "features",
+        summary: "drain and publish with each feature beside a plain queue, with a logger, at 200 B and 32 kB",
+        runs_on: |_| true,
+        measure: |stage| Box::pin(features::measure(stage)),
     },
     Workload {
         name: "json",

@@ -4,7 +4,7 @@ use crate::job::Task;
 use crate::report;
 use crate::side::Side;
 use crate::stage::Stage;
-use crate::traffic::{Handler, Keys, Order, Traffic};
+use crate::traffic::{Handler, Keys, Order, Reader, Traffic};
 
 pub(super) async fn measure(stage: &Stage<'_>) {
     let traffic = uniform(stage);
@@ -23,7 +23,8 @@ pub(super) async fn measure_one_worker(stage: &Stage<'_>) {
 }
 
 pub(super) async fn measure_batches(stage: &Stage<'_>) {
-    compare(stage, "batches of 100", &stage.sides(), Traffic { is_batched: true, ..uniform(stage) }).await;
+    let traffic = Traffic { reader: Reader::BatchConsumer, ..uniform(stage) };
+    compare(stage, "batches of 100", &stage.sides(), traffic).await;
 }
 
 pub(super) async fn measure_retries(stage: &Stage<'_>) {
@@ -55,6 +56,16 @@ pub(super) async fn compare(stage: &Stage<'_>, case: &str, sides: &[Side], traff
         entries.push((side.clone(), Task::Consume(fit(stage, side, traffic).await)));
     }
     report::rates(stage, case, sides, &stage.alternate(&entries, stage.options.turns()).await);
+}
+
+/// Prints the rate of each case, relative to the first one.
+pub(super) async fn compare_cases(stage: &Stage<'_>, side: &Side, cases: &[(String, Traffic)]) {
+    let mut entries = Vec::new();
+    for (_, traffic) in cases {
+        entries.push((side.clone(), Task::Consume(fit(stage, side, *traffic).await)));
+    }
+    let results = stage.alternate(&entries, stage.options.turns()).await;
+    report::cases(stage, side, cases.iter().map(|(name, _)| name.as_str()), &results);
 }
 
 /// Returns a backlog that lasts this side about one turn, with at most `traffic.small` messages for each second.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use windlass::broker::Once;
 use windlass::clock::{Clock, SystemClock};
 
 use crate::job::{Job, Task};
@@ -17,6 +18,8 @@ use crate::traffic::{SMALL_BYTES, Traffic, sized_body};
 pub(crate) enum Publishing {
     Single,
     Concurrent,
+    /// Concurrent calls of `publish_once`, each with a new key.
+    Once,
     Bulk,
 }
 
@@ -25,7 +28,7 @@ impl Publishing {
     fn in_flight(self) -> usize {
         match self {
             Self::Single => 1,
-            Self::Concurrent => 256,
+            Self::Concurrent | Self::Once => 256,
             Self::Bulk => 1_000,
         }
     }
@@ -72,11 +75,19 @@ pub(crate) async fn run(job: &Job, publishing: Publishing, time: Duration) -> Me
     let publish = async |time| {
         let messages = numbers(time).map(|number| traffic.small_message(number));
         let count = async |count: usize, ()| Ok(count + 1);
-        let count = if publishing == Publishing::Bulk {
-            broker.publish_all(queue, messages).try_fold(0, count).await
-        } else {
-            let publishes = stream::iter(messages).map(|message| broker.publish(queue, message));
-            publishes.buffer_unordered(in_flight).try_fold(0, count).await
+        let count = match publishing {
+            Publishing::Bulk => broker.publish_all(queue, messages).try_fold(0, count).await,
+            Publishing::Once => {
+                let publishes = stream::iter(messages).map(|message| {
+                    let once = Once::new(message.id(), Duration::from_secs(60));
+                    broker.publish_once(queue, message, once).map_ok(drop)
+                });
+                publishes.buffer_unordered(in_flight).try_fold(0, count).await
+            }
+            Publishing::Single | Publishing::Concurrent => {
+                let publishes = stream::iter(messages).map(|message| broker.publish(queue, message));
+                publishes.buffer_unordered(in_flight).try_fold(0, count).await
+            }
         };
         count.unwrap()
     };

@@ -59,14 +59,14 @@ impl Shop for Database {
     }
 
     async fn order(&self, count: usize, has_inbox: bool) -> Measurement {
-        let [mut begin, mut inbox, mut insert, mut update, mut commit] =
-            ["BEGIN IMMEDIATE", Inbox::SQLITE, INSERT, UPDATE, "COMMIT"]
-                .map(|sql| self.0.prepare(sql).unwrap());
+        let [mut begin, mut insert, mut update, mut commit] =
+            ["BEGIN IMMEDIATE", INSERT, UPDATE, "COMMIT"].map(|sql| self.0.prepare(sql).unwrap());
         let meter = Meter::start();
         for account in (0..count).map(account) {
             begin.execute([]).unwrap();
             if has_inbox {
-                assert_eq!(inbox.execute([new_key()]).unwrap(), 1);
+                // As in the manual.
+                assert_eq!(self.0.prepare_cached(Inbox::SQLITE).unwrap().execute([new_key()]).unwrap(), 1);
             }
             insert.execute([account]).unwrap();
             assert_eq!(update.execute([account]).unwrap(), 1);
