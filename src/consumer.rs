@@ -48,6 +48,7 @@ mod settings;
 mod settle;
 mod signal;
 mod span;
+mod spare_boxes;
 mod stall;
 mod status;
 mod successes;

@@ -408,6 +408,7 @@ impl Message {
 
     /// Sets the attempt. For drivers.
     #[must_use]
+    #[inline]
     pub fn with_attempt(mut self, attempt: u32) -> Self {
         self.attempt = attempt.max(1);
         self
@@ -422,6 +423,7 @@ impl Message {
 
     /// Sets the time of the fetch. For sources that prefetch; a consumer or a stream sets it for the others.
     #[must_use]
+    #[inline]
     pub fn with_received_at(mut self, at: SystemTime) -> Self {
         self.received_at = at;
         self

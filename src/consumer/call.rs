@@ -1,14 +1,15 @@
 //! Calls the handler for a message or a batch, within the user's limits.
 
+use std::future::poll_fn;
 use std::iter::repeat_n;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 
-use futures::FutureExt;
 use futures::future::select;
+use futures::poll;
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
+use tracing::Span;
 
 use super::callee::{Callee, Results};
 use super::control::Control;
@@ -49,23 +50,33 @@ impl Caller {
         let mut contexts = Batch::with_capacity(batch.len());
         batch.iter().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
         let (span, mut results) = (span::begin(&self.control, batch), Batch::new());
-        select(
-            pin!(self.call(&mut contexts, &first, &mut results).instrument(span)),
-            pin!(self.control.interrupt.cancelled()),
-        )
-        .await;
+        {
+            let mut call = pin!(self.call(&mut contexts, &first, &mut results));
+            // `instrument` would enter the span once more, only to drop the future.
+            let mut call = poll_fn(|context| {
+                let _entered = span.as_ref().map(Span::enter);
+                call.as_mut().poll(context)
+            });
+            if poll!(&mut call).is_pending() {
+                select(call, pin!(self.control.interrupt.cancelled())).await;
+            }
+        }
         let mut records = batch.iter().filter_map(|in_flight| in_flight.call.record.as_deref());
         let may_have_given_up =
             records.any(Record::is_token_watched) && first.token(&origin.shutdown).is_cancelled();
-        let (mut results, mut first_failed) = (results.drain(..), None);
+        let mut first_failed = None;
+        results.reverse();
         for in_flight in batch.iter_mut().filter(|in_flight| in_flight.call.is_made) {
             in_flight.call.may_have_given_up = may_have_given_up;
             // An interrupted call has no results.
-            let ended = results.next();
+            let ended = results.pop();
             if ended.as_ref().is_some_and(|ended| !ended.is_handled) {
                 (in_flight.call.is_made, in_flight.call.record) = (false, None);
             }
             in_flight.verdict = match ended.map(|ended| ended.result) {
+                Some(Ok(_)) if self.on_result.is_none() && in_flight.call.is_made => {
+                    Verdict::new(Outcome::Done, Settlement::Ack)
+                }
                 Some(result) if !self.is_cut_short(&result) => {
                     self.decide(in_flight, result, &first, &mut first_failed)
                 }
@@ -104,7 +115,7 @@ impl Caller {
         let call = self.handler.call(contexts, &mut failures);
         let has_own_timeout = || first.route_timeout().is_some();
         let cancel = || first.token(shutdown).cancel();
-        let result = guarded(|| call.map(Ok), rules.call_timeout, &**clock, has_own_timeout, cancel).await;
+        let result = guarded(|| call, rules.call_timeout, &**clock, has_own_timeout, cancel).await;
         spread(result, count - failures.len(), results);
         for (place, error) in failures {
             results.insert(place, Ended { result: Err(error), is_handled: false });
@@ -166,12 +177,13 @@ impl Caller {
 }
 
 /// Turns the result of a call into one for `each` of its `count` payloads.
+#[inline]
 fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut Batch<Ended>) {
     let handled = |result| Ended { result, is_handled: true };
     let erase = |result: Result<(), HandlerError>| handled(result.map(|()| Box::new(()) as Output));
     let for_all = match result {
         Ok(Results::None) => return,
-        Ok(Results::One(result)) => return each.push(handled(result)),
+        Ok(Results::One(output)) => return each.push(handled(Ok(output))),
         Ok(Results::Batch(BatchResult::Each(results))) if results.len() == count => {
             return each.extend(results.into_iter().map(erase));
         }

@@ -18,7 +18,7 @@ pub(super) type Failures = Vec<(usize, HandlerError)>;
 /// The results for the messages that have a payload.
 pub(super) enum Results {
     None,
-    One(Result<Output, HandlerError>),
+    One(Output),
     Batch(BatchResult),
 }
 
@@ -31,7 +31,7 @@ pub(super) trait Callee: Send + Sync {
         &'a self,
         contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
-    ) -> BoxFuture<'a, Results>;
+    ) -> BoxFuture<'a, Result<Results, HandlerError>>;
 }
 
 pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decoder<T>);
@@ -41,19 +41,17 @@ impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
         &'a self,
         contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
-    ) -> BoxFuture<'a, Results> {
+    ) -> BoxFuture<'a, Result<Results, HandlerError>> {
         Box::pin(async move {
             let payload = match self.1.decode_for(&contexts[0]).await {
                 Ok(payload) => payload,
                 Err(error) => {
                     failures.push((0, error));
-                    return Results::None;
+                    return Ok(Results::None);
                 }
             };
-            Results::One(match self.0.handle_outermost(payload, contexts.swap_remove(0)).await {
-                Ok(output) => Ok(Box::new(output)),
-                Err(error) => Err(error),
-            })
+            let output = self.0.handle_outermost(payload, contexts.swap_remove(0)).await?;
+            Ok(Results::One(Box::new(output)))
         })
     }
 }
@@ -65,7 +63,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
         &'a self,
         contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
-    ) -> BoxFuture<'a, Results> {
+    ) -> BoxFuture<'a, Result<Results, HandlerError>> {
         Box::pin(async move {
             let decoded = each(0..contexts.len(), |place| self.1.decode_for(&contexts[place])).await;
             let (mut payloads, mut valid) =
@@ -80,9 +78,10 @@ impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
                 }
             }
             let Some(cancellation) = valid.first().map(|first| first.token().clone()) else {
-                return Results::None;
+                return Ok(Results::None);
             };
-            Results::Batch(self.0.handle_batch(payloads, BatchContext::for_queue(valid, cancellation)).await)
+            let context = BatchContext::for_queue(valid, cancellation);
+            Ok(Results::Batch(self.0.handle_batch(payloads, context).await))
         })
     }
 }

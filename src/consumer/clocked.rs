@@ -12,7 +12,7 @@ use super::in_flight::Batch;
 use super::running::RunningCall;
 use super::status::Status;
 use crate::clock::ControlledClock;
-use crate::handler::Context;
+use crate::handler::{Context, HandlerError};
 use crate::message::Message;
 
 /// Wraps the handler, if the consumer has a controlled clock.
@@ -46,7 +46,7 @@ impl Callee for Clocked {
         &'a self,
         contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
-    ) -> BoxFuture<'a, Results> {
+    ) -> BoxFuture<'a, Result<Results, HandlerError>> {
         let control = Weak::clone(&self.control);
         let message = contexts[0].message().clone();
         let call = self.handler.call(contexts, failures);

@@ -21,13 +21,14 @@ use super::progress::Progress;
 use super::retry_policy::RetryPolicy;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Rules, Scheduler};
+use super::spare_boxes::SpareBoxes;
 use super::stall::{Situation, StallDetector};
 use super::status::{ShutdownReport, Stats, Status};
 use super::successes::Successes;
 use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
-use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Routes};
+use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Record, Routes};
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
@@ -58,6 +59,7 @@ pub(super) struct Control {
     /// Drops the handlers that still run after that.
     pub(super) interrupt: CancellationToken,
     pub(super) log: ResultLog,
+    pub(super) spare_boxes: SpareBoxes,
     pub(super) warnings: WarningLimits,
     /// Workers contend for it, and then the lock of the standard library is faster than that of parking_lot.
     state: Mutex<State>,
@@ -98,6 +100,8 @@ pub(super) struct State {
     pub(super) scheduler: Scheduler,
     pub(super) keeper: Keeper,
     pub(super) running: Running,
+    /// The record of the last call, whose memory the next one can use.
+    pub(super) last_record: Option<Arc<Record>>,
     pub(super) notes: RecentMessages<Notes>,
     pub(super) successes: Successes,
     /// The messages whose acks wait for each other, oldest first. A free worker sends them.
@@ -147,6 +151,15 @@ pub(super) struct View {
     pub(super) idle_since: Option<Instant>,
 }
 
+/// The tasks that a change can concern.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Reach {
+    Nobody,
+    /// A worker has gone from one call straight to the next. In a [plain](Scheduler::is_plain) scheduler, the view stays the same.
+    NextCall,
+    All,
+}
+
 impl Owner for Control {
     fn begin_stop(&self) {
         self.set_mode(Mode::Stopping);
@@ -181,6 +194,7 @@ impl Control {
             scheduler: Scheduler::new(rules),
             keeper: Keeper::new(Arc::clone(&source)),
             running: Running::default(),
+            last_record: None,
             notes: RecentMessages::default(),
             successes: Successes::default(),
             acks: Vec::new(),
@@ -204,6 +218,7 @@ impl Control {
             shutdown: CancellationToken::new(),
             interrupt: CancellationToken::new(),
             log: ResultLog::new(&*source),
+            spare_boxes: SpareBoxes::default(),
             warnings: WarningLimits::default(),
             handler_name,
             routes,
@@ -262,27 +277,23 @@ impl Control {
 
     /// Runs `change` with the current time, and wakes the tasks that it concerns.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
-        self.update_and_wake(change).0
+        self.update_within(change, |_| Reach::All).0
     }
 
-    /// Like [`update`](Self::update). Also returns true if it has woken a worker, and no further one is idle.
-    pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
-        let (mut state, now) = self.lock();
-        (change(&mut state, now), self.follow_change(state, now))
-    }
-
-    /// Like [`update`](Self::update), but wakes no task if the result shows that the change `is_private`.
-    pub(super) fn update_unless<R>(
+    /// Like [`update`](Self::update), for a change whose result shows its `reach`. Also returns true if it has woken a worker,
+    /// and no further one is idle.
+    pub(super) fn update_within<R>(
         &self,
         change: impl FnOnce(&mut State, Instant) -> R,
-        is_private: impl FnOnce(&R) -> bool,
-    ) -> R {
+        reach: impl FnOnce(&R) -> Reach,
+    ) -> (R, bool) {
         let (mut state, now) = self.lock();
         let result = change(&mut state, now);
-        if !is_private(&result) {
-            self.follow_change(state, now);
-        }
-        result
+        let has_woken_last = match reach(&result) {
+            Reach::Nobody => false,
+            reach => self.follow_change(state, reach, now),
+        };
+        (result, has_woken_last)
     }
 
     /// Returns the state, which knows the readiness and the circuit breakers, and the current time.
@@ -300,8 +311,8 @@ impl Control {
     /// Takes the steps that follow from a change, and wakes the tasks that it concerns.
     ///
     /// One worker is enough, because its next step is an update, too, and wakes another one.
-    fn follow_change(&self, mut guard: MutexGuard<'_, State>, now: Instant) -> bool {
-        let State { scheduler, keeper, acks, idle, stalls, report, view, .. } = &mut *guard;
+    fn follow_change(&self, mut guard: MutexGuard<'_, State>, reach: Reach, now: Instant) -> bool {
+        let State { scheduler, keeper, acks, idle, view, .. } = &mut *guard;
         scheduler.advance(now);
         let may_start = scheduler.may_start(now);
         if !may_start {
@@ -312,7 +323,26 @@ impl Control {
         let needs_idle =
             idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping());
         let needs_receiver = idle == 0 && receiving > 0 && has_work;
+        let keeps_view =
+            reach == Reach::NextCall && matches!(view.status, Status::Running) && scheduler.is_plain();
+        let has_changed = !keeps_view && self.renew_view(&mut guard, now);
 
+        // Waking another thread takes longer than all of the above.
+        drop(guard);
+        if has_changed {
+            self.changed.notify_waiters();
+        }
+        if ends_receiving {
+            self.receivers.notify_waiters();
+        }
+        if needs_idle || needs_receiver {
+            if needs_idle { &self.idle } else { &self.receivers }.notify_one();
+        }
+        (needs_idle || needs_receiver) && idle <= 1
+    }
+
+    /// Brings the view and the stall detector up to date. Returns true if the view has changed.
+    fn renew_view(&self, State { scheduler, stalls, report, view, .. }: &mut State, now: Instant) -> bool {
         let status = if report.is_some() { Status::Stopped } else { scheduler.status(now) };
         stalls.observe(status, scheduler.has_work(now), scheduler.is_circuit_closed(), now);
         let is_idle = self.rules.idle_timeout.is_some() && scheduler.is_idle(now);
@@ -332,19 +362,7 @@ impl Control {
         if has_changed {
             *view = next;
         }
-
-        // Waking another thread takes longer than all of the above.
-        drop(guard);
-        if has_changed {
-            self.changed.notify_waiters();
-        }
-        if ends_receiving {
-            self.receivers.notify_waiters();
-        }
-        if needs_idle || needs_receiver {
-            if needs_idle { &self.idle } else { &self.receivers }.notify_one();
-        }
-        (needs_idle || needs_receiver) && idle <= 1
+        has_changed
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {

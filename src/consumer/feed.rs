@@ -15,7 +15,7 @@ use futures::future::join4;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
-use super::control::{Control, State};
+use super::control::{Control, Reach, State};
 use super::in_flight::InFlight;
 use super::intake::{self, Intake};
 use super::keys::KeyOf;
@@ -113,9 +113,11 @@ impl Feed {
             let interrupted = control.receivers.notified();
             // Most calls begin with a receive, for which no other task waits.
             let is_first = last.is_none();
-            let (step, began) = control.update_unless(
+            let ((step, began), _) = control.update_within(
                 |state, now| (self.advance(last.take(), batch, state, now), now),
-                |(step, _)| is_first && matches!(step, Step::Receive(_)),
+                |(step, _)| {
+                    if is_first && matches!(step, Step::Receive(_)) { Reach::Nobody } else { Reach::All }
+                },
             );
             match step {
                 Step::Start => {}

@@ -111,7 +111,8 @@ pub(super) struct Call {
     pub(super) may_have_given_up: bool,
     /// True if one line of the log covers its whole batch.
     pub(super) has_summary: bool,
-    pub(super) span: Span,
+    /// Only for OpenTelemetry.
+    pub(super) span: Option<Box<Span>>,
     /// The record of the handler, if it gets the message.
     pub(super) record: Option<Arc<Record>>,
     pub(super) began: Instant,
@@ -120,7 +121,8 @@ pub(super) struct Call {
 
 impl InFlight {
     /// Creates a message that is about to be admitted to the scheduler, which completes it.
-    pub(super) fn new(message: Message, receipt: Receipt, now: Instant) -> Box<Self> {
+    #[inline(always)] // so that the caller writes it straight into its box
+    pub(super) fn new(message: Message, receipt: Receipt, now: Instant) -> Self {
         let place = Place {
             number: 0,
             arrived_at: now,
@@ -133,7 +135,7 @@ impl InFlight {
             is_pinned: false,
             resumes_at: None,
         };
-        Box::new(Self {
+        Self {
             hash: message.quick_hash(),
             message,
             id: DeliveryId::default(),
@@ -149,7 +151,7 @@ impl InFlight {
             has_started: false,
             call: Call::new(now),
             verdict: Verdict::interrupted(Outcome::NotCalled),
-        })
+        }
     }
 
     /// Prepares a message that stays in the process for its next call.
@@ -167,6 +169,11 @@ impl InFlight {
 
     pub(super) fn is_acked(&self) -> bool {
         matches!(self.verdict.settlement, Settlement::Ack)
+    }
+
+    /// Returns true for the usual end of a message, about which the log has nothing to say or to forget.
+    pub(super) fn is_acked_at_first_attempt(&self) -> bool {
+        self.is_acked() && self.message.attempt() == 1
     }
 
     /// Returns true if the message is acked because its work is done. `on_result` can also ack a failure.
@@ -194,7 +201,7 @@ impl Call {
             is_covered: false,
             may_have_given_up: false,
             has_summary: false,
-            span: Span::none(),
+            span: None,
             record: None,
             began: now,
             ended: now,

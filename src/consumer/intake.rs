@@ -78,22 +78,25 @@ impl Intake<'_> {
 
     /// Does the work for new messages that needs no lock.
     fn accept(&mut self, deliveries: impl IntoIterator<Item = Delivery>) {
-        let Control { clock, routes, .. } = self.control;
-        let wall = self.key_of.map(|_| clock.wall());
-        for Delivery { message, receipt } in deliveries {
-            let mut in_flight = InFlight::new(message, receipt, self.began);
-            if let Some(wall) = wall {
+        let Control { clock, routes, spare_boxes, rules, .. } = self.control;
+        for (Delivery { message, receipt }, spare) in deliveries.into_iter().zip(spare_boxes.take()) {
+            self.batch.push(Box::write(spare, InFlight::new(message, receipt, self.began)));
+        }
+        if self.key_of.is_some() {
+            let wall = clock.wall();
+            for in_flight in self.batch.iter_mut() {
                 // Only an ordered engine keeps messages for long. Another source may have another clock.
-                if self.control.rules.has_engine {
+                if rules.has_engine {
                     in_flight.place.age =
                         wall.duration_since(in_flight.message.received_at()).unwrap_or_default();
                 }
                 in_flight.place.key = Some(Place::ANY_KEY);
             }
-            if let Some(routes) = routes {
+        }
+        if let Some(routes) = routes {
+            for in_flight in self.batch.iter_mut() {
                 (in_flight.place.route, in_flight.other_kind) = routes.find_early(&in_flight.message);
             }
-            self.batch.push(in_flight);
         }
     }
 

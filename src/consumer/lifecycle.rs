@@ -93,7 +93,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         }
         in_flight.call.is_made = true;
         if !control.rules.reader.is_loop {
-            let record = Record::new(control.system, now.saturating_duration_since(in_flight.since));
+            let record =
+                Record::new(control.system, Some((in_flight.since, now))).shared(state.last_record.take());
             let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
             in_flight.call.record = Some(record);
             // At once, because a later message of this batch can be its next delivery.
@@ -170,9 +171,13 @@ pub(super) fn announce(control: &Control, InFlight { message, place, .. }: &InFl
 
 /// Ends a call whose messages have their verdicts.
 pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
-    let has_succeeded = batch.iter().any(|in_flight| matches!(in_flight.verdict.outcome, Outcome::Done));
+    let (mut has_succeeded, mut has_nack, mut called) = (false, false, 0);
+    for in_flight in batch.iter() {
+        has_succeeded |= matches!(in_flight.verdict.outcome, Outcome::Done);
+        has_nack |= !in_flight.is_acked();
+        called += usize::from(in_flight.call.is_made);
+    }
     state.scheduler.finish(batch, has_succeeded);
-    let called = batch.iter().filter(|in_flight| in_flight.call.is_made).count();
     let was_alone = called == 1 || batch.len() == 1;
     if called > 0 {
         state.stalls.note_movement(now);
@@ -186,6 +191,10 @@ pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
         }
         in_flight.has_started |= in_flight.call.is_made || in_flight.call.must_wait;
         in_flight.call.ended = now;
+        // Only an event needs the record from here on.
+        if control.on_event.is_empty() {
+            state.last_record = in_flight.call.record.take();
+        }
         let Settlement::Nack(nack) = &in_flight.verdict.settlement else {
             state.stalls.failures.note_ack(now);
             continue;
@@ -197,7 +206,7 @@ pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
             note_retry(control, in_flight, was_alone, state);
         }
     }
-    if !batch.iter().all(|in_flight| in_flight.is_acked()) {
+    if has_nack {
         note_failures(control, batch, state, now);
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(control: Arc<Control>, mut started: UnboundedReceiver<Se
     loop {
         tokio::select! {
             biased;
-            Some((messages, results)) = settling.next() => settled(&control, Vec::as_slice(&messages), results),
+            Some((messages, results)) = settling.next() => settled(&control, messages, results),
             Some(next) = started.recv() => settling.push(wait(next)),
             else => return,
         }
@@ -45,7 +45,7 @@ pub(super) async fn run(control: Arc<Control>, mut started: UnboundedReceiver<Se
 }
 
 /// Reports the end of settlements. Then the next messages of their keys can start.
-pub(super) fn settled(control: &Control, messages: &[Box<InFlight>], results: Result<Vec<Result<()>>>) {
+pub(super) fn settled(control: &Control, messages: Vec<Box<InFlight>>, results: Result<Vec<Result<()>>>) {
     let mut results = results.unwrap_or_else(|panic| vec![Err(panic); messages.len()]);
     let missing = || {
         Error::new(ErrorKind::Other, "ack").with_message(
@@ -53,7 +53,8 @@ pub(super) fn settled(control: &Control, messages: &[Box<InFlight>], results: Re
         )
     };
     results.resize_with(messages.len(), || Err(missing()));
-    report(control, messages, &results, Scheduler::leave);
+    report(control, &messages, &results, Scheduler::leave);
+    control.spare_boxes.recycle(messages);
 }
 
 /// Counts messages in one step with a `change` of the scheduler for each. Then logs them, and emits their events.
@@ -61,12 +62,14 @@ pub(super) fn report(
     control: &Control,
     messages: &[Box<InFlight>],
     results: &[Result<()>],
-    change: fn(&mut Scheduler, &InFlight),
+    change: impl Fn(&mut Scheduler, &InFlight),
 ) {
     let now = control.update(|state, now| {
         for (in_flight, result) in messages.iter().zip(results) {
             change(&mut state.scheduler, in_flight);
-            update_notes(in_flight, result, state, now);
+            if result.is_err() || in_flight.notes != Notes::default() {
+                update_notes(in_flight, result, state, now);
+            }
             count(in_flight, result, state);
             watch(in_flight, result, state, now);
         }
@@ -75,7 +78,9 @@ pub(super) fn report(
     for (in_flight, result) in messages.iter().zip(results) {
         let Control { queue, source, log, warnings, .. } = control;
         let InFlight { message, call, verdict, .. } = &**in_flight;
-        log.settled(&**source, message, &verdict.settlement, result, call.has_summary);
+        if !(in_flight.is_acked_at_first_attempt() && result.is_ok()) {
+            log.settled(&**source, message, &verdict.settlement, result, call.has_summary);
+        }
         if let Some((failure, nack)) = verdict.failure.as_ref().zip(verdict.returning()) {
             log.failed(message, failure, nack.delay());
         }
@@ -140,9 +145,7 @@ fn update_notes(
                 successes.add(&in_flight.message, now);
             }
         }
-        (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. }))
-            if in_flight.notes != Notes::default() =>
-        {
+        (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) => {
             notes.remove(&in_flight.message);
         }
         _ => {}
@@ -162,6 +165,7 @@ fn count(in_flight: &InFlight, result: &Result<()>, State { stats, .. }: &mut St
 }
 
 /// Passes the meaning of a result for the progress to the stall detector.
+#[inline]
 fn watch(in_flight: &InFlight, result: &Result<()>, State { stalls, .. }: &mut State, now: Instant) {
     let Verdict { outcome, settlement, .. } = &in_flight.verdict;
     let nack = match (result, outcome, settlement) {

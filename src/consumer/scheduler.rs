@@ -91,7 +91,23 @@ impl Scheduler {
     /// Returns true if a call may start now. The backlog counts a message as ready only if its key is free.
     #[inline]
     pub(super) fn may_start(&self, now: Instant) -> bool {
-        self.has_call(now) && self.free() > 0 && self.is_open(now) && self.rates.allow_start(now)
+        self.has_call(now) && self.allows_call(now)
+    }
+
+    #[inline]
+    fn allows_call(&self, now: Instant) -> bool {
+        self.free() > 0 && self.is_open(now) && (!self.rates.exist() || self.rates.allow_start(now))
+    }
+
+    /// Returns true if single messages wait for nothing but workers and keys.
+    #[inline]
+    pub(super) fn is_plain(&self) -> bool {
+        self.gate.is_wide_open()
+            && self.rules.batch_size == 1
+            && !self.rates.exist()
+            && !self.is_releasing()
+            && !self.isolator.is_isolating()
+            && self.backlog.next_due().is_none()
     }
 
     /// Returns true if a call may start, and another worker then stays free.
@@ -442,8 +458,12 @@ impl Scheduler {
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.isolate(now);
         let receives_first = take(&mut self.has_retried) && self.wanted(for_all, now) > 0;
-        if self.may_start(now) && !receives_first {
-            (0..self.next_call(now)).for_each(|_| batch.extend(self.backlog.pop()));
+        let size = if !receives_first && self.allows_call(now) { self.next_call(now) } else { 0 };
+        while batch.len() < size
+            && let Some(next) = self.backlog.pop()
+        {
+            self.started_bytes += next.place.size;
+            batch.push(next);
         }
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
@@ -452,7 +472,6 @@ impl Scheduler {
             self.has_retried = self.rules.order == Order::ByKeyThroughRetries && batch[0].has_started;
             self.running += 1;
             self.started += batch.len();
-            self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
             self.gate.start(number, now);
             return Step::Start;
         }

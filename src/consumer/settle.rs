@@ -72,7 +72,7 @@ impl Settler {
     fn report(&self, mut settling: Settling) {
         // Otherwise, tokio would hide results that are there, as soon as the worker has used up its budget.
         match unconstrained(catch_async("settle", &mut settling.results)).now_or_never() {
-            Some(results) => report::settled(&self.control, &settling.messages, results),
+            Some(results) => report::settled(&self.control, settling.messages, results),
             // This fails only if that task has died, which ends the consumer with an error.
             None => drop(self.settling.send(settling)),
         }

@@ -1,7 +1,5 @@
 //! The spans of a consumer.
 
-use std::mem::replace;
-
 use tracing::Span;
 use tracing::field::{Empty, display};
 
@@ -36,22 +34,28 @@ macro_rules! process_span {
 /// Returns the span for a call of these messages. With full spans, each message keeps one of its own until its verdict.
 ///
 /// The span of a batch links to them, and the call of a single message runs in that of the message.
-pub(super) fn begin(control: &Control, batch: &mut [Box<InFlight>]) -> Span {
-    let spans = Spans::wanted();
-    if spans == Spans::None {
-        return Span::none();
+#[inline]
+pub(super) fn begin(control: &Control, batch: &mut [Box<InFlight>]) -> Option<Span> {
+    match Spans::wanted() {
+        Spans::None => None,
+        spans => Some(of_call(control, spans, batch)),
     }
+}
+
+fn of_call(control: &Control, spans: Spans, batch: &mut [Box<InFlight>]) -> Span {
     let mut called = Batch::from_iter(batch.iter_mut().filter(|in_flight| in_flight.call.is_made));
     match (spans, &mut called[..]) {
         (Spans::Full, [only]) => {
-            only.call.span = of_message(control, &only.message);
-            only.call.span.clone()
+            let span = of_message(control, &only.message);
+            only.call.span = Some(Box::new(span.clone()));
+            span
         }
         (Spans::Full, all) => {
             let span = process_span!(control, messaging.batch.message_count = all.len());
             for in_flight in all {
-                in_flight.call.span = of_message(control, &in_flight.message);
-                span.follows_from(&in_flight.call.span);
+                let own = of_message(control, &in_flight.message);
+                span.follows_from(&own);
+                in_flight.call.span = Some(Box::new(own));
             }
             span
         }
@@ -77,10 +81,7 @@ fn of_message(control: &Control, message: &Message) -> Span {
 
 /// Records the verdict in the span of a message, and closes the span.
 pub(super) fn end(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
-    if call.span.is_disabled() {
-        return;
-    }
-    let span = replace(&mut call.span, Span::none());
+    let Some(span) = call.span.take() else { return };
     span.record("windlass.outcome", outcome.name());
     span.record("windlass.settlement", display(Escaped(settlement)));
     if let Outcome::Failed(error) = outcome {

@@ -136,6 +136,7 @@ impl Verdict {
     }
 
     /// Returns the verdict that holds if the consumer stops before the message has a result.
+    #[inline]
     pub(super) fn interrupted(outcome: Outcome) -> Self {
         Self::new(outcome, Nack::requeue_now("shutting_down"))
     }

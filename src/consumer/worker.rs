@@ -53,7 +53,7 @@ use tokio::sync::futures::Notified;
 use tokio::task;
 
 use super::call::Caller;
-use super::control::{Control, State};
+use super::control::{Control, Reach, State};
 use super::in_flight::InFlight;
 use super::intake::{self, Intake};
 use super::keys::KeyOf;
@@ -144,14 +144,29 @@ impl Workers {
             intake::pause(control, pause).await;
         }
         loop {
-            let interrupted = control.receivers.notified();
-            let (activity, has_woken_last) = control.update_and_wake(|state, now| worker.advance(state, now));
+            let (last, mut interrupted) = (worker.activity, None);
+            let advance = |state: &mut State, now| {
+                let next = worker.advance(state, now);
+                if let Activity::Receiving { .. } = next {
+                    // Under the lock, so that it misses no later change.
+                    interrupted = Some(control.receivers.notified());
+                }
+                next
+            };
+            let reach = |next: &Activity| match (last, next) {
+                (Activity::Calling { .. }, Activity::Calling { .. }) => Reach::NextCall,
+                _ => Reach::All,
+            };
+            let (activity, has_woken_last) = control.update_within(advance, reach);
             // A rate limit counts on the call to begin now.
             if let Activity::Calling { is_rate_limited: false, .. } = activity {
                 worker.tempo.begin_call(has_woken_last, &*control.clock).await;
             }
             match activity {
-                Activity::Receiving { wanted, began } => worker.receive(wanted, began, interrupted).await?,
+                Activity::Receiving { wanted, began } => {
+                    let interrupted = interrupted.unwrap_or_else(|| control.receivers.notified());
+                    worker.receive(wanted, began, interrupted).await?;
+                }
                 Activity::Calling { began, is_rate_limited } => worker.call(began, is_rate_limited).await,
                 Activity::Settling => worker.settle().await,
                 Activity::Idle => control.idle.notified().await,

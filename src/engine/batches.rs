@@ -50,7 +50,7 @@ const DISTANT: Duration = Duration::from_millis(2);
 pub(super) struct Lane(usize);
 
 impl Lane {
-    const OTHERS: Self = Self(ACK_LANES);
+    pub(super) const OTHERS: Self = Self(ACK_LANES);
 }
 
 /// The times of the calls for acks.
@@ -141,6 +141,7 @@ impl<T, P> Batches<T, P> {
     }
 
     /// Adds an action. Returns its lane if the lane was idle, and needs a task.
+    #[inline]
     pub(super) fn push(&mut self, token: T, action: Action, value: P) -> Option<Lane> {
         let lane = if matches!(action, Action::Remove) { self.acks } else { Lane::OTHERS };
         self.settling += usize::from(is_settlement(&action));

@@ -20,6 +20,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
+    #[inline]
     pub(super) fn observe(&mut self, size: usize) {
         while (self.sizes.len() >= MAX_AHEAD || self.sum + size > self.limits.bytes / 8)
             && let Some(oldest) = self.sizes.pop_front()

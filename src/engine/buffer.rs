@@ -5,6 +5,7 @@ use std::mem::take;
 use std::time::Instant;
 
 use rustc_hash::FxHashMap;
+use slab::Slab;
 
 use crate::message::Message;
 use crate::source::{Delivery, Receipt};
@@ -37,16 +38,18 @@ pub(super) struct Held<T> {
 
 /// The deliveries that wait for `receive`, and those in flight.
 ///
-/// Receipts are numbered in the order of the queue, and `ready` is sorted by them. `bytes` is the size of all messages.
+/// Receipts are numbered in the order of the queue, and `ready` is sorted by them. Each entry of `held` has its slot either in
+/// `ready` or in `in_flight`, so it never moves. `bytes` is the size of all messages.
 pub(super) struct Buffer<T> {
-    ready: VecDeque<(Receipt, Held<T>)>,
-    in_flight: FxHashMap<u64, Held<T>>,
+    held: Slab<Held<T>>,
+    ready: VecDeque<(Receipt, usize)>,
+    in_flight: FxHashMap<u64, usize>,
     bytes: usize,
 }
 
 impl<T> Buffer<T> {
     pub(super) fn new() -> Self {
-        Self { ready: VecDeque::new(), in_flight: FxHashMap::default(), bytes: 0 }
+        Self { held: Slab::new(), ready: VecDeque::new(), in_flight: FxHashMap::default(), bytes: 0 }
     }
 
     pub(super) fn ready(&self) -> usize {
@@ -58,45 +61,61 @@ impl<T> Buffer<T> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.ready() + self.in_flight()
+        self.held.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
+    fn waiting(&self) -> impl Iterator<Item = &Held<T>> {
+        self.ready.iter().map(|(_, slot)| &self.held[*slot])
+    }
+
     /// Returns the time since which the next message waits.
     pub(super) fn ready_since(&self) -> Option<Instant> {
-        self.ready.front().map(|(_, held)| held.since)
+        self.waiting().next().map(|held| held.since)
     }
 
     /// Returns the claim of the next message.
     pub(super) fn next_claim(&self) -> Option<&Claim<T>> {
-        self.ready.front().map(|(_, held)| &held.claim)
+        self.waiting().next().map(|held| &held.claim)
     }
 
     /// Returns the messages that [`take_prefetched`](Self::take_prefetched) would take.
     pub(super) fn prefetched(&self) -> impl Iterator<Item = &Message> {
-        self.ready.iter().filter(|(_, held)| !held.is_retry).map(|(_, held)| &held.message)
+        self.waiting().filter(|held| !held.is_retry).map(|held| &held.message)
     }
 
-    pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
+    #[inline]
+    fn insert(&mut self, message: Message, claim: Claim<T>, since: Instant, is_retry: bool) -> usize {
         let size = message.size();
         self.bytes += size;
-        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now, is_retry: false }));
+        self.held.insert(Held { message, claim, size, since, is_retry })
+    }
+
+    #[inline]
+    fn take(&mut self, slot: usize) -> Held<T> {
+        self.bytes -= self.held[slot].size;
+        self.held.remove(slot)
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
+        let slot = self.insert(message, claim, now, false);
+        self.ready.push_back((Receipt::new(), slot));
     }
 
     /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
     pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
-        let (receipt, size) = (Receipt::new(), message.size());
-        self.bytes += size;
-        self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due, is_retry: true });
+        let (receipt, slot) = (Receipt::new(), self.insert(message, claim, due, true));
+        self.in_flight.insert(receipt.number(), slot);
         receipt
     }
 
     /// Returns a message in flight.
     pub(super) fn message(&self, receipt: &Receipt) -> Option<&Message> {
-        self.in_flight.get(&receipt.number()).map(|held| &held.message)
+        self.in_flight.get(&receipt.number()).map(|slot| &self.held[*slot].message)
     }
 
     /// Returns the receipt of the message in flight, if there is exactly one.
@@ -105,64 +124,65 @@ impl<T> Buffer<T> {
     }
 
     /// Puts the next message in flight. Forgets messages whose claim has ended.
+    #[inline]
     pub(super) fn deliver(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) -> Option<Delivery> {
         loop {
-            let (receipt, held) = self.ready.pop_front()?;
-            if is_valid(&held.claim) {
-                let message = held.message.clone();
-                self.in_flight.insert(receipt.number(), held);
-                return Some(Delivery { message, receipt });
+            let (receipt, slot) = self.ready.pop_front()?;
+            let Held { message, claim, .. } = &self.held[slot];
+            if is_valid(claim) {
+                self.in_flight.insert(receipt.number(), slot);
+                return Some(Delivery { message: message.clone(), receipt });
             }
-            self.bytes -= held.size;
+            self.take(slot);
         }
     }
 
     /// Makes a message in flight ready again, at its former place.
     pub(super) fn restore(&mut self, receipt: Receipt) {
-        if let Some(held) = self.in_flight.remove(&receipt.number()) {
+        if let Some(slot) = self.in_flight.remove(&receipt.number()) {
             let place = self.ready.partition_point(|(other, _)| other.number() < receipt.number());
-            self.ready.insert(place, (receipt, held));
+            self.ready.insert(place, (receipt, slot));
         }
     }
 
     /// Removes a message in flight.
+    #[inline]
     pub(super) fn remove(&mut self, receipt: &Receipt) -> Option<Held<T>> {
-        self.in_flight.remove(&receipt.number()).inspect(|held| self.bytes -= held.size)
+        self.in_flight.remove(&receipt.number()).map(|slot| self.take(slot))
     }
 
     /// Returns the claim that belongs to the number of a receipt.
     pub(super) fn claim(&mut self, number: u64) -> Option<&mut Claim<T>> {
-        let held = self.in_flight.get_mut(&number).or_else(|| {
+        let slot = self.in_flight.get(&number).copied().or_else(|| {
             let place = self.ready.binary_search_by_key(&number, |(receipt, _)| receipt.number()).ok()?;
-            Some(&mut self.ready[place].1)
+            Some(self.ready[place].1)
         })?;
-        Some(&mut held.claim)
+        Some(&mut self.held[slot].claim)
     }
 
     /// Starts the wait of the ready messages again. Returns the numbers of their receipts.
     pub(super) fn keep(&mut self, now: Instant) -> Vec<u64> {
-        self.ready.iter_mut().for_each(|(_, held)| held.since = now);
+        self.ready.iter().for_each(|(_, slot)| self.held[*slot].since = now);
         self.ready.iter().map(|(receipt, _)| receipt.number()).collect()
     }
 
     /// Forgets the messages in flight whose claim has ended.
     pub(super) fn forget_lost(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) {
-        self.in_flight.retain(|_, held| {
-            let stays = is_valid(&held.claim);
-            self.bytes -= if stays { 0 } else { held.size };
-            stays
-        });
+        let lost = Vec::from_iter(self.in_flight.extract_if(|_, slot| !is_valid(&self.held[*slot].claim)));
+        for (_, slot) in lost {
+            self.take(slot);
+        }
     }
 
     pub(super) fn take_ready(&mut self) -> Vec<Claim<T>> {
-        self.bytes -= self.ready.iter().map(|(_, held)| held.size).sum::<usize>();
-        self.ready.drain(..).map(|(_, held)| held.claim).collect()
+        take(&mut self.ready).into_iter().map(|(_, slot)| self.take(slot).claim).collect()
     }
 
     /// Takes the ready messages, except retries, which would lose their attempt in the queue.
     pub(super) fn take_prefetched(&mut self) -> Vec<Claim<T>> {
         let retries;
-        (retries, self.ready) = take(&mut self.ready).into_iter().partition(|(_, held)| held.is_retry);
+        (retries, self.ready) =
+            take(&mut self.ready).into_iter().partition(|(_, slot)| self.held[*slot].is_retry);
         let claims = self.take_ready();
         self.ready = retries;
         claims
@@ -171,10 +191,9 @@ impl<T> Buffer<T> {
     /// Takes all messages, oldest first.
     pub(super) fn take_all(&mut self) -> Vec<Claim<T>> {
         let ready = self.take_ready();
-        self.bytes = 0;
         let mut in_flight = Vec::from_iter(take(&mut self.in_flight));
-        in_flight.sort_unstable_by_key(|(number, _)| *number);
-        in_flight.into_iter().map(|(_, held)| held.claim).chain(ready).collect()
+        in_flight.sort_unstable();
+        in_flight.into_iter().map(|(_, slot)| self.take(slot).claim).chain(ready).collect()
     }
 }
 

@@ -221,8 +221,11 @@ impl<D: Driver> Shared<D> {
             state.fetch_size.was_fast(max);
         }
         state.pace.feed(now);
-        for (message, token) in messages {
-            let mut message = message.without_error_header();
+        for (mut message, token) in messages {
+            let has_headers = !message.headers().is_empty();
+            if has_headers {
+                message = message.without_error_header();
+            }
             let claim = Claim::new(token, leased_at);
             state.crashes.note_fetch(&mut message);
             state.budget.observe(message.size());
@@ -243,8 +246,12 @@ impl<D: Driver> Shared<D> {
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
-                let message = message.without_origin_header().with_attempt(attempt).seeded_by(&*self.clock);
-                state.buffer.push(message.with_received_at(received_at), claim, now);
+                if has_headers {
+                    message = message.without_origin_header();
+                }
+                let message =
+                    message.seeded_by(&*self.clock).with_attempt(attempt).with_received_at(received_at);
+                state.buffer.push(message, claim, now);
             }
         }
         self.start_reviews(state);

@@ -26,10 +26,15 @@ impl Reply {
     pub(super) fn for_call(
         count: usize,
     ) -> (impl Iterator<Item = Self>, impl Future<Output = Results> + Send + use<>) {
+        let (last, results) = Self::for_last_of(count);
+        ((1..count).map(|_| Self::WithNext).chain([last]), results)
+    }
+
+    /// Like [`for_call`](Self::for_call), but returns only the last reply.
+    pub(super) fn for_last_of(count: usize) -> (Self, impl Future<Output = Results> + Send + use<>) {
         let (sender, results) = oneshot::channel();
-        let replies = (1..count).map(|_| Self::WithNext).chain([Self::Send(sender)]);
         let closed = move |_| (0..count).map(|_| Err(Error::new(ErrorKind::Closed, "settle"))).collect();
-        (replies, results.map(move |results| results.unwrap_or_else(closed)))
+        (Self::Send(sender), results.map(move |results| results.unwrap_or_else(closed)))
     }
 
     /// Passes a result on. `gathered` has the earlier results of its call. Returns an error that no caller gets.

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use smallvec::SmallVec;
 
 use super::batches::{Batch, Lane};
 use super::buffer::{Claim, Held};
@@ -39,9 +38,9 @@ impl<D: Driver> Shared<D> {
         receipts: &[Receipt],
         settlement: &Settlement,
     ) -> impl Future<Output = Results> + Send + use<D> {
-        let (mut live, mut stale) = (SmallVec::<_, 1>::with_capacity(receipts.len()), Vec::new());
+        let mut stale = Vec::new();
         let started = self.with(|state| {
-            let owns = self.ownership();
+            let (owns, mut last) = (self.ownership(), None);
             for (place, receipt) in receipts.iter().enumerate() {
                 let Some(Held { message, claim, since, .. }) =
                     state.buffer.remove(receipt).filter(|held| owns(&held.claim))
@@ -60,10 +59,20 @@ impl<D: Driver> Shared<D> {
                 }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 self.driver.note_settlement(&claim.token, attempt, settlement);
-                live.push((claim, self.action(state, message.with_attempt(attempt), settlement)));
+                let action = match settlement {
+                    Settlement::Ack => {
+                        state.postponements.remove(&message);
+                        Action::Remove
+                    }
+                    Settlement::Nack(nack) => self.action(state, message.with_attempt(attempt), nack),
+                };
+                // Only the last action has the channel, so each waits here until the next one is known.
+                if let Some((claim, action)) = last.replace((claim, action)) {
+                    self.start_with_reply(state, claim, action, Reply::WithNext);
+                }
             }
-            let (replies, started) = Reply::for_call(live.len());
-            for ((claim, action), reply) in live.drain(..).zip(replies) {
+            let (reply, started) = Reply::for_last_of(receipts.len() - stale.len());
+            if let Some((claim, action)) = last {
                 self.start_with_reply(state, claim, action, reply);
             }
             started
@@ -82,18 +91,14 @@ impl<D: Driver> Shared<D> {
         if self.driver.has_timed_out() { Loss::ConsumerTimeout.explain(error) } else { error }
     }
 
-    fn action(&self, state: &mut Locked<'_, D>, message: Message, settlement: &Settlement) -> Action {
-        match *settlement {
-            Settlement::Ack => {
-                state.postponements.remove(&message);
-                Action::Remove
-            }
-            Settlement::Nack(Nack::Retry { delay, ref cause }) => {
+    fn action(&self, state: &mut Locked<'_, D>, message: Message, nack: &Nack) -> Action {
+        match *nack {
+            Nack::Retry { delay, ref cause } => {
                 let attempt = message.attempt().saturating_add(1);
                 let message = message.with_attempt(attempt).with_last_error(cause.to_string());
                 Action::Retry { message, delay: delay.unwrap_or_default() }
             }
-            Settlement::Nack(Nack::DeadLetter { ref cause }) => {
+            Nack::DeadLetter { ref cause } => {
                 state.postponements.remove(&message);
                 let queue = self.driver.queue_name().to_owned();
                 if is_dead_letter_queue(&queue) && DeadLetter::of(&message).is_some() {
@@ -108,8 +113,8 @@ impl<D: Driver> Shared<D> {
                 };
                 Action::DeadLetter(letter.write_to(&message))
             }
-            Settlement::Nack(Nack::RequeueNow { .. }) => Action::Requeue,
-            Settlement::Nack(Nack::RequeueAfter { delay, ref cause }) => {
+            Nack::RequeueNow { .. } => Action::Requeue,
+            Nack::RequeueAfter { delay, ref cause } => {
                 if !self.capabilities.exact_attempts {
                     state.postponements.update(&message, |count| *count = count.saturating_add(1));
                 }
@@ -171,16 +176,21 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Adds an action to the next batch.
-    fn push(self: &Arc<Self>, state: &mut Locked<'_, D>, token: D::Token, action: Action, pending: Pending) {
-        let action = match action {
-            Action::Remove => {
-                state.pace.count_acked();
-                action
+    #[inline]
+    fn push(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        token: D::Token,
+        mut action: Action,
+        pending: Pending,
+    ) {
+        match &mut action {
+            Action::Remove => state.pace.count_acked(),
+            Action::Retry { message, .. } | Action::DeadLetter(message) => {
+                *message = message.clone().with_id_origin()
             }
-            Action::Retry { message, delay } => Action::Retry { message: message.with_id_origin(), delay },
-            Action::DeadLetter(message) => Action::DeadLetter(message.with_id_origin()),
-            Action::Requeue | Action::Extend => action,
-        };
+            Action::Requeue | Action::Extend => {}
+        }
         if let Some(lane) = state.batches.push(token, action, pending) {
             state.spawn(Arc::clone(self).run_lane(lane));
         }
@@ -210,8 +220,15 @@ impl<D: Driver> Shared<D> {
             let started = self.clock.now();
             let mut results = self.carry_out(&self.for_driver(actions), started).await;
             took = self.clock.now().saturating_duration_since(started);
-            self.log_own_dead_letters(actions, pending, &results);
-            self.with(|state| self.follow_up(state, actions.drain(..).zip(&*pending), &mut results, started));
+            if lane != Lane::OTHERS && results.iter().all(Result::is_ok) {
+                self.with(|state| state.recovery.succeed(Call::Settle));
+                actions.clear();
+            } else {
+                self.log_own_dead_letters(actions, pending, &results);
+                self.with(|state| {
+                    self.follow_up(state, actions.drain(..).zip(&*pending), &mut results, started)
+                });
+            }
             gathered.reserve(results.len());
             for (Pending { reply, .. }, result) in pending.drain(..).zip(results) {
                 self.reply(reply, result, &mut gathered);

@@ -1,6 +1,5 @@
 use std::fmt;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -90,7 +89,7 @@ impl Context {
             has_exact_attempts: true,
             is_ack_left_to_handler: Arc::default(),
         };
-        Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token), None)
+        Self::for_queue(message, Arc::new(origin), Arc::new(Record::new(transport, None)), Some(token), None)
     }
 
     /// Sets the [correlation id](Self::correlation_id). Default for a request: a random id.

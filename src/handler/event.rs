@@ -48,14 +48,16 @@ impl CallEvent {
         outcome: Outcome,
         (began, ended): (Instant, Instant),
     ) -> Self {
-        let notes = record.lock().clone();
+        let notes = record.notes.get().map(|notes| notes.lock().clone()).unwrap_or_default();
+        let queued =
+            record.queued.map_or(Duration::ZERO, |(since, end)| end.saturating_duration_since(since));
         let waited = notes.waited + notes.waiting_since.map_or(Duration::ZERO, |since| ended - since);
         Self {
             handler,
             transport: record.transport,
             correlation_id: message.conversation_id().to_owned(),
             outcome,
-            waiting: record.queued + waited,
+            waiting: queued + waited,
             running: (ended - began).saturating_sub(waited),
             fields: notes.fields,
             record,
@@ -119,9 +121,10 @@ impl Outcome {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(super) transport: &'static str,
-    /// The wait in a consumer, before the call began.
-    queued: Duration,
-    notes: Mutex<Notes>,
+    /// The start and the end of the wait in a consumer, before the call began.
+    queued: Option<(Instant, Instant)>,
+    /// Most calls have none.
+    notes: OnceLock<Box<Mutex<Notes>>>,
     token: OnceLock<CancellationToken>,
     /// False if a router has called no handler, because the message has no route or no valid payload.
     pub(super) is_handled: AtomicBool,
@@ -143,21 +146,26 @@ struct Notes {
 }
 
 impl Record {
-    pub(crate) fn new(transport: &'static str, queued: Duration) -> Arc<Self> {
-        Self::within(None, transport, queued)
-    }
-
-    fn within(outer: Option<Arc<Self>>, transport: &'static str, queued: Duration) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn new(transport: &'static str, queued: Option<(Instant, Instant)>) -> Self {
+        Self {
             transport,
             queued,
-            notes: Mutex::default(),
+            notes: OnceLock::new(),
             token: OnceLock::new(),
             is_handled: AtomicBool::new(true),
             has_inbox: AtomicBool::new(false),
             is_token_watched: AtomicBool::new(false),
-            outer,
-        })
+            outer: None,
+        }
+    }
+
+    /// Shares this record, in the memory of an `earlier` one if nothing else refers to that.
+    #[inline]
+    pub(crate) fn shared(self, earlier: Option<Arc<Self>>) -> Arc<Self> {
+        let Some(mut earlier) = earlier else { return Arc::new(self) };
+        let Some(unused) = Arc::get_mut(&mut earlier) else { return Arc::new(self) };
+        *unused = self;
+        earlier
     }
 
     pub(super) fn note_watched_token(&self) {
@@ -174,14 +182,14 @@ impl Record {
             Some(outer) => Arc::new(policy.within(&outer)),
             None => Arc::clone(policy),
         };
-        self.notes.lock().route_policy = Some(merged);
+        self.lock().route_policy = Some(merged);
         if let Some(outer) = &self.outer {
             outer.note_route_policy(policy);
         }
     }
 
     pub(crate) fn route_policy(&self) -> Option<Arc<RoutePolicy>> {
-        self.notes.lock().route_policy.clone()
+        self.notes.get()?.lock().route_policy.clone()
     }
 
     /// Returns the timeout that replaces that of the consumer.
@@ -204,7 +212,7 @@ impl Record {
 
     /// Returns the record for another call, with a copy of the fields.
     pub(super) fn fork(self: &Arc<Self>) -> Arc<Self> {
-        let fork = Self::within(Some(Arc::clone(self)), self.transport, Duration::ZERO);
+        let fork = Arc::new(Self { outer: Some(Arc::clone(self)), ..Self::new(self.transport, None) });
         fork.lock().fields.clone_from(&self.lock().fields);
         fork
     }
@@ -223,7 +231,7 @@ impl Record {
     }
 
     fn lock(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock()
+        self.notes.get_or_init(Box::default).lock()
     }
 }
 

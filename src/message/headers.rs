@@ -48,8 +48,10 @@ impl Headers {
     }
 
     /// Returns the value of a header.
+    #[inline]
     pub fn get(&self, name: &str) -> Option<&HeaderValue> {
-        self.0.get(name)
+        // Most messages have no headers, and windlass looks for several in each.
+        if self.0.is_empty() { None } else { self.0.get(name) }
     }
 
     /// Sets a header. Returns its previous value.
@@ -68,6 +70,7 @@ impl Headers {
     }
 
     /// Returns true if there are no headers.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -78,6 +78,10 @@ pub(crate) fn dead_letter(
     broker: Capabilities,
     max_deliveries: u32,
 ) -> Option<Nack> {
+    // Most messages are here for the first time.
+    if message.attempt() == 1 && message.unsettled_deliveries() == 0 && losses.total == 0 {
+        return None;
+    }
     let detail = too_many_deliveries(message, losses, broker, max_deliveries)?;
     Some(Nack::dead_letter(Cause::new("too_many_deliveries").with_detail(detail)))
 }

@@ -120,6 +120,7 @@ impl DeadLetter {
 
     /// Returns the dead letter that `message` stands for, if its dead-letter queue has refused it. For authors of a
     /// [`Driver`](crate::engine::Driver), which gets such a message in an [`Action::Retry`](crate::engine::Action::Retry).
+    #[inline]
     pub fn pending(message: &Message) -> Option<Message> {
         message.headers().get(PENDING)?;
         let mut headers = message.headers().clone();

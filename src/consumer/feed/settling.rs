@@ -102,8 +102,10 @@ impl Feed {
         async move {
             let Some((settling, in_flight)) = settling else { return Ok(()) };
             let result = settling.await;
-            let is_usual = in_flight.is_acked() && in_flight.message.attempt() == 1;
-            if !(is_usual && result.is_ok() && in_flight.notes == Notes::default()) {
+            if !(in_flight.is_acked_at_first_attempt()
+                && result.is_ok()
+                && in_flight.notes == Notes::default())
+            {
                 report::report(&control, slice::from_ref(&in_flight), slice::from_ref(&result), |_, _| ());
             }
             result

@@ -77,6 +77,11 @@ impl Gate {
         self.circuit.is_none()
     }
 
+    /// Returns true if the gate admits all messages, and no time can change that.
+    pub(super) fn is_wide_open(&self) -> bool {
+        self.mode == Mode::Running && !self.needs_trial()
+    }
+
     fn needs_trial(&self) -> bool {
         self.readiness != Readiness::Proven || self.circuit.is_some()
     }
@@ -89,10 +94,10 @@ impl Gate {
     }
 
     pub(super) fn admission(&self, now: Instant) -> Admission {
-        if self.mode != Mode::Running || self.readiness == Readiness::NotReady {
-            Admission::None
-        } else if !self.needs_trial() {
+        if self.is_wide_open() {
             Admission::All
+        } else if self.mode != Mode::Running || self.readiness == Readiness::NotReady {
+            Admission::None
         } else if self.deadline(now).is_none() {
             Admission::One
         } else {

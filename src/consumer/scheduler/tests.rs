@@ -58,7 +58,7 @@ impl Run {
     }
 
     fn arrive(&mut self, name: &str) {
-        let mut in_flight = InFlight::new(Message::new("").with_id(name), Receipt::new(), self.now);
+        let mut in_flight = Box::new(InFlight::new(Message::new("").with_id(name), Receipt::new(), self.now));
         let place = &mut in_flight.place;
         (place.key, place.size) = (Some(name.as_bytes()[0].into()), 10);
         place.suspicion = name.ends_with('!').then_some(Suspicion::Crashes(10));
