@@ -50,6 +50,7 @@ pub(crate) enum Task {
     #[cfg(feature = "kafka")]
     Status,
     Overhead(crate::workloads::overhead::Case),
+    Threads(crate::workloads::threads::Case),
     #[cfg(feature = "postgres")]
     Insert {
         traffic: Traffic,
@@ -143,6 +144,7 @@ impl Job {
             #[cfg(feature = "kafka")]
             Task::Status => crate::workloads::clients::run_status(self).boxed_local(),
             Task::Overhead(case) => crate::workloads::overhead::run(self.is_plain, case).boxed_local(),
+            Task::Threads(case) => crate::workloads::threads::run(case).boxed_local(),
             #[cfg(feature = "postgres")]
             Task::Insert { traffic, is_batched } => {
                 crate::workloads::batches::run(self, traffic, is_batched).boxed_local()

@@ -31,6 +31,7 @@ pub(crate) mod relay;
 #[cfg(feature = "rabbitmq")]
 pub(crate) mod requests;
 pub(crate) mod shared_limit;
+pub(crate) mod threads;
 
 use futures::future::LocalBoxFuture;
 
@@ -120,6 +121,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "CPU time on a driver that costs nothing; 16 workers",
         runs_on: |broker| broker == "memory",
         measure: |stage| Box::pin(overhead::measure(stage)),
+    },
+    Workload {
+        name: "threads",
+        summary: "drain on two threads against one, with calls of 0 to 20 us; 16 workers",
+        runs_on: |broker| broker == "memory",
+        measure: |stage| Box::pin(threads::measure(stage)),
     },
     Workload {
         name: "cost",
