@@ -91,7 +91,7 @@ impl<'a> Announcer<'a> {
         let has_changed = replace(&mut self.seen, seen) != seen;
         self.announce_throttle(status, now);
         if has_changed || is_due || self.stall.deadline().is_some_and(|deadline| deadline <= now) {
-            let progress = self.control.progress();
+            let progress = self.control.progress_at(now);
             self.announce_stall(&progress, now);
             #[cfg(feature = "metrics")]
             self.set_gauges(status, &progress);

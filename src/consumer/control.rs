@@ -414,19 +414,42 @@ impl Control {
     }
 
     pub(super) fn progress(&self) -> Progress {
-        let (calls, now) = (self.calls(), self.update(|_, now| now));
+        self.progress_at(self.update(|_, now| now))
+    }
+
+    /// Returns the progress after an update at `now`.
+    pub(super) fn progress_at(&self, now: Instant) -> Progress {
         let source = SourceState::of(&*self.source);
-        self.read(|state| {
-            let situation = Situation {
-                waits_for: state.scheduler.obstacle(now),
-                hindrance: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.hindrance(now)),
-                source: &source,
-                calls: &calls,
-                failing_key: state.scheduler.failing_key(),
-                suspect_queue: state.suspect_queue.as_deref(),
-            };
-            state.stalls.progress(&situation, now)
-        })
+        self.read(|state| self.judge(state, &source, now, StallDetector::progress))
+    }
+
+    /// Leaves out the checks for a stall until the next update, or until the time alone can change the progress.
+    pub(super) fn rest_checks(&self, now: Instant) {
+        let source = SourceState::of(&*self.source);
+        // Not an update, which would end the rest.
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = self.judge(&state, &source, now, StallDetector::next_change);
+        state.stalls.rest(until);
+        state.view.deadline = earliest(state.scheduler.deadline(now), state.stalls.next_check());
+    }
+
+    /// Asks the stall detector a `question` about the current situation.
+    fn judge<R>(
+        &self,
+        state: &State,
+        source: &SourceState,
+        now: Instant,
+        question: fn(&StallDetector, &Situation<'_>, Instant) -> R,
+    ) -> R {
+        let situation = Situation {
+            waits_for: state.scheduler.obstacle(now),
+            hindrance: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.hindrance(now)),
+            source,
+            calls: &state.running.calls(self.rules.call_timeout, |route| self.handler_name(route)),
+            failing_key: state.scheduler.failing_key(),
+            suspect_queue: state.suspect_queue.as_deref(),
+        };
+        question(&state.stalls, &situation, now)
     }
 
     /// Waits until the released messages are in the queue. Cancel safe.

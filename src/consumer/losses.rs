@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 
 use super::control::Control;
 use super::running::LostMessage;
@@ -13,7 +14,11 @@ use crate::warnings::limited_warn;
 pub(super) async fn run(control: Arc<Control>) {
     let (queue, handler) = (&*control.queue, &*control.handler_name);
     loop {
-        poll_fn(|context| control.update(|state, _| state.keeper.poll_losses(context))).await;
+        // A renewal concerns no other task.
+        poll_fn(|context| {
+            control.update_unless(|state, _| state.keeper.poll_losses(context), Poll::is_pending)
+        })
+        .await;
         for LostMessage { message, call, since, loss } in
             control.read(|state| state.running.lost(&state.keeper))
         {

@@ -3,6 +3,7 @@
 //! There is one rule: it is stalled if an [`Obstacle`] has kept it from finishing a message for 30 s. A pause and a blockage
 //! are known to last, so they count at once.
 
+mod checks;
 mod failed_calls;
 mod failing_key;
 mod streak;
@@ -12,8 +13,9 @@ use std::time::{Duration, Instant};
 pub(super) use failing_key::FailingKey;
 pub(super) use streak::Streak;
 
+use self::checks::Checks;
 use self::failed_calls::FailedCalls;
-use self::streak::is_long;
+use self::streak::{becomes_long_at, is_long};
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::Status;
@@ -21,9 +23,6 @@ use crate::broker::Hindrance;
 use crate::clock::after;
 use crate::source::SourceState;
 use crate::source::crashes::neighbours::explain_suspect_of;
-
-/// The time between two checks while the consumer has work. An idle one needs no timer.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time after which a setback that is not repeated is over. It exceeds the time limit of a fetch and its pause, and
 /// is shorter than a stall, so that a single error is no stall.
@@ -38,7 +37,7 @@ pub(super) struct StallDetector {
     setbacks: Option<Setbacks>,
     pub(super) failures: FailedCalls,
     has_work: bool,
-    next_check: Option<Instant>,
+    checks: Checks,
 }
 
 /// The facts about a consumer that the detector does not follow by itself.
@@ -89,7 +88,7 @@ impl StallDetector {
             setbacks: None,
             failures: FailedCalls::new(now),
             has_work: false,
-            next_check: None,
+            checks: Checks::None,
         }
     }
 
@@ -102,8 +101,10 @@ impl StallDetector {
         }
         self.setbacks.take_if(|setbacks| setbacks.until <= now);
         self.has_work = has_work || self.setbacks.is_some();
-        if self.next_check.is_none() && (self.has_work || self.has_failures(now)) {
-            self.next_check = Some(after(now, CHECK_INTERVAL));
+        match self.checks {
+            Checks::None if self.has_work || self.has_failures(now) => self.checks.begin(now),
+            Checks::Resting { .. } => self.checks.resume(now),
+            Checks::None | Checks::Due(_) => {}
         }
     }
 
@@ -114,12 +115,17 @@ impl StallDetector {
     }
 
     pub(super) fn next_check(&self) -> Option<Instant> {
-        self.next_check
+        self.checks.next()
     }
 
     /// Returns true once for each check that is due.
     pub(super) fn take_check(&mut self, now: Instant) -> bool {
-        self.next_check.take_if(|at| *at <= now).is_some()
+        self.checks.take(now)
+    }
+
+    /// Leaves out the checks before `until`, unless a change is [observed](Self::observe) first.
+    pub(super) fn rest(&mut self, until: Option<Instant>) {
+        self.checks.rest(until);
     }
 
     /// Records that the consumer does not hang.
@@ -149,14 +155,7 @@ impl StallDetector {
             Status::Stopping => return Progress::Working,
             Status::Running | Status::Paused(_) | Status::Throttled(_) => {}
         }
-        // If several have lasted, the first one explains the others.
-        let obstacles = [
-            self.setbacks(),
-            self.failures(situation, now),
-            self.failing_key(situation, now),
-            self.wait(situation, now),
-        ];
-        let lasting = obstacles.into_iter().flatten().find(|obstacle| is_long(obstacle.since, now));
+        let lasting = self.obstacles(situation, now).find(|obstacle| is_long(obstacle.since, now));
         match self.halt(situation, now).or(lasting) {
             Some(Obstacle { reason, since, detail }) => {
                 Progress::Stalled(Stall { reason, detail, lasted: now.saturating_duration_since(since) })
@@ -164,6 +163,28 @@ impl StallDetector {
             None if self.has_work => Progress::Working,
             None => Progress::Idle,
         }
+    }
+
+    /// Returns the next time at which the [progress](Self::progress) can change while nothing happens.
+    pub(super) fn next_change(&self, situation: &Situation<'_>, now: Instant) -> Option<Instant> {
+        // The age of a call and the state of a limit matter in many ways, and neither lets a consumer rest for long.
+        if !situation.calls.is_empty() || situation.waits_for == Some(StallReason::RateLimit) {
+            return Some(now);
+        }
+        let beginnings = self.obstacles(situation, now).map(|obstacle| becomes_long_at(obstacle.since));
+        let ends = self.setbacks.iter().map(|setbacks| setbacks.until).chain(self.failures.ends());
+        beginnings.chain(ends).filter(|at| *at > now).min()
+    }
+
+    /// Returns all that is a stall if it lasts. If several have lasted, the first one explains the others.
+    fn obstacles(&self, situation: &Situation<'_>, now: Instant) -> impl Iterator<Item = Obstacle> {
+        let obstacles = [
+            self.setbacks(),
+            self.failures(situation, now),
+            self.failing_key(situation, now),
+            self.wait(situation, now),
+        ];
+        obstacles.into_iter().flatten()
     }
 
     /// Returns a pause or a blockage.

@@ -20,6 +20,10 @@ pub(super) async fn run(control: &Control) {
     loop {
         let circuits = control.breakers.iter().map(CircuitBreaker::next_change).collect();
         let (is_check_due, now) = control.update(|state, now| (state.stalls.take_check(now), now));
+        // Before the check itself, so that the next one is sure to see each change that this one misses.
+        if is_check_due {
+            control.rest_checks(now);
+        }
         let view = control.read(|state| state.view);
         if view.status == Status::Stopping {
             return pending().await;

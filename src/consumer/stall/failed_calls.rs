@@ -139,6 +139,11 @@ impl FailedCalls {
         run.key.as_ref().filter(|_| calls.first().map_or(now, |call| call.since) < after(run.due, RETRY_WAIT))
     }
 
+    /// Returns the times at which the [held key](Self::held_key) and the [failures](Self::going_on) end, if no call begins.
+    pub(super) fn ends(&self) -> impl Iterator<Item = Instant> {
+        self.run.iter().flat_map(|run| [after(run.due, RETRY_WAIT), after(run.due, MEMORY)])
+    }
+
     pub(super) fn acked_at(&self) -> Instant {
         self.acked_at
     }

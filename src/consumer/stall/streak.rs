@@ -10,9 +10,14 @@ const STALL_AFTER: Duration = Duration::from_secs(30);
 /// The time by which a call must outlast the last failed one to count as healthy.
 const MARGIN: Duration = Duration::from_secs(30);
 
+/// Returns the time at which something has lasted for as long as a stall takes.
+pub(super) fn becomes_long_at(since: Instant) -> Instant {
+    after(since, STALL_AFTER)
+}
+
 /// Returns true if something has lasted for as long as a stall takes.
 pub(super) fn is_long(since: Instant, now: Instant) -> bool {
-    after(since, STALL_AFTER) <= now
+    becomes_long_at(since) <= now
 }
 
 /// Failed calls with no success between them.
