@@ -83,7 +83,8 @@ impl Releases {
         }
         // Only an engine without an order returns its prefetched messages by itself.
         let keeps_messages = rules.order != Order::None || !rules.has_engine;
-        if self.review.is_none() && (backlog.len() > 0 || is_blocked && keeps_messages) {
+        let may_release_waiting = backlog.len() > 0 && (is_blocked || rules.longest_wait.is_some());
+        if self.review.is_none() && (may_release_waiting || is_blocked && keeps_messages) {
             self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
         }
     }
