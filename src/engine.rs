@@ -172,6 +172,10 @@ impl<D: Driver> MessageSource for Engine<D> {
         self.0.extend(receipt)
     }
 
+    fn extend_batch(&self, receipts: &[&Receipt]) -> Option<BoxFuture<'static, Vec<Result<()>>>> {
+        Some(Box::pin(self.0.extend_batch(receipts)?.map(|results| results.into_vec())))
+    }
+
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
         self.0.with(|state| {
             state

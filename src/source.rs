@@ -256,6 +256,15 @@ pub trait MessageSource: Send + Sync + 'static {
         })
     }
 
+    /// Renews several leases with one request, and returns one result for each, in order. Starts at once.
+    ///
+    /// After `None`, the caller calls [`extend`](Self::extend) for each, so that no result waits for a slower one. Wrappers
+    /// keep the default, because they may have their own `extend`.
+    #[doc(hidden)]
+    fn extend_batch(&self, _receipts: &[&Receipt]) -> Option<BoxFuture<'static, Vec<Result<()>>>> {
+        None
+    }
+
     /// Returns the state of an engine.
     ///
     /// A consumer may poll `receive_batch` of a source that has one once, and drop it, to take only the messages that are

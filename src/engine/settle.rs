@@ -137,6 +137,27 @@ impl<D: Driver> Shared<D> {
         })
     }
 
+    /// Renews leases in one batch. Returns `None` if one has already ended, because that result must not wait for the broker.
+    pub(super) fn extend_batch(
+        self: &Arc<Self>,
+        receipts: &[&Receipt],
+    ) -> Option<impl Future<Output = Results> + Send + use<D>> {
+        self.capabilities.lease?;
+        self.with(|state| {
+            let (owns, mut claims) = (self.ownership(), Vec::with_capacity(receipts.len()));
+            for receipt in receipts {
+                claims.push(state.buffer.claim(receipt.number()).filter(|claim| owns(claim))?.clone());
+            }
+            let (replies, extended) = Reply::for_call(receipts.len());
+            for ((receipt, Claim { token, leased_at, .. }), reply) in receipts.iter().zip(claims).zip(replies)
+            {
+                let pending = Pending { leased_at, renews: Some(receipt.number()), reply };
+                self.push(state, token, Action::Extend, pending);
+            }
+            Some(extended)
+        })
+    }
+
     /// Renews the lease that belongs to the number of a receipt, if the broker has leases.
     pub(super) fn renew(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, reply: Reply) {
         let claim = state.buffer.claim(number).filter(|_| self.capabilities.lease.is_some());

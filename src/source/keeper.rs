@@ -16,7 +16,7 @@ use slab::Slab;
 use tokio::sync::watch;
 
 use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, engine_state};
-use crate::clock::{Clock, Sleep, after};
+use crate::clock::{Clock, Sleep, after, earliest};
 use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
 use crate::warnings::{WarningLimit, limited_warn};
 
@@ -100,6 +100,13 @@ enum Lease {
     Lost(Loss),
 }
 
+/// Renewals that have ended together.
+struct Renewed {
+    began: Instant,
+    ids: Vec<DeliveryId>,
+    results: Vec<Result<()>>,
+}
+
 /// The receipts of unsettled deliveries, and their leases.
 ///
 /// While a lease has to be renewed or a handler runs, `next_sweep` is set.
@@ -113,8 +120,7 @@ pub(crate) struct Keeper {
     entries: Slab<Entry>,
     /// The deliveries since the last call of [`park_new`](Self::park_new).
     new: Vec<DeliveryId>,
-    /// Each result has the time at which its renewal began.
-    renewals: FuturesUnordered<BoxFuture<'static, (DeliveryId, Instant, Result<()>)>>,
+    renewals: FuturesUnordered<BoxFuture<'static, Renewed>>,
     next_sweep: Option<Instant>,
     timer: Option<Sleep>,
     /// Wakes the task that calls [`poll_losses`](Self::poll_losses).
@@ -293,8 +299,8 @@ impl Keeper {
         }
         let mut has_loss = false;
         loop {
-            while let Poll::Ready(Some((id, began, result))) = self.renewals.poll_next_unpin(context) {
-                has_loss |= self.end_renewal(id, began, result);
+            while let Poll::Ready(Some(renewed)) = self.renewals.poll_next_unpin(context) {
+                has_loss |= self.end_renewals(renewed);
             }
             let Some(at) = self.next_sweep else { break };
             if self.timer.get_or_insert_with(|| self.clock.sleep_until(at)).poll_unpin(context).is_pending() {
@@ -337,49 +343,96 @@ impl Keeper {
     }
 
     /// Renews the leases that are due or, without leases, checks the running deliveries. Returns true after a loss.
-    ///
-    /// A lease is renewed early by up to a thirtieth of its length. So a lease of 30 s needs at most one sweep a second,
-    /// however many messages have arrived in between, and their renewals share a batch.
     fn sweep(&mut self) -> bool {
         self.follow_lease();
         (self.next_sweep, self.timer) = (None, None);
-        let (now, mut has_loss) = (self.clock.now(), false);
-        let soon = after(now, self.capabilities.lease.unwrap_or_default() / 30);
-        let ids =
-            self.entries.iter().map(|(slot, entry)| DeliveryId { number: entry.receipt.number(), slot });
-        for id in Vec::from_iter(ids) {
-            match self.entries[id.slot] {
-                Entry { lease: Lease::RenewAt(due), .. } if due > soon => self.sweep_by(due),
-                Entry { lease: Lease::RenewAt(_), .. } => {
-                    self.entries[id.slot].lease = Lease::Renewing;
-                    self.renewals.push(self.extend(id).map(move |result| (id, now, result)).boxed());
-                }
-                Entry { lease: Lease::None, usage: Usage::Running, .. } if self.is_stale(id) => {
-                    (self.entries[id.slot].lease, has_loss) = (Lease::Lost(self.kind_of_loss(id)), true);
-                }
-                Entry { lease: Lease::None, usage: Usage::Running, .. } => {
-                    self.sweep_by(after(now, LOSS_CHECK))
-                }
-                _ => {}
+        let now = self.clock.now();
+        let Some(length) = self.capabilities.lease else { return self.check_running(now) };
+        self.renew_leases(length, now);
+        false
+    }
+
+    /// Looks for running deliveries that the broker has taken back. Returns true if it has found one.
+    fn check_running(&mut self, now: Instant) -> bool {
+        let running = self.entries.iter().filter_map(|(slot, entry)| {
+            let is_running = matches!(entry, Entry { lease: Lease::None, usage: Usage::Running, .. });
+            is_running.then(|| DeliveryId { number: entry.receipt.number(), slot })
+        });
+        let mut has_loss = false;
+        for id in Vec::from_iter(running) {
+            if self.is_stale(id) {
+                (self.entries[id.slot].lease, has_loss) = (Lease::Lost(self.kind_of_loss(id)), true);
+            } else {
+                self.sweep_by(after(now, LOSS_CHECK));
             }
         }
         has_loss
     }
 
-    /// Plans the next renewal, which comes soon after an error. Returns true if the lease is lost.
-    fn end_renewal(&mut self, id: DeliveryId, began: Instant, result: Result<()>) -> bool {
-        let (Some(_), Some(length)) = (self.get(id), self.capabilities.lease) else { return false };
-        let warning = "could not renew a lease, so the message may be redelivered and handled twice";
-        let due = match result.inspect_err(|error| self.warn(error, warning)) {
-            Ok(()) => Some(after(began, length / 3)),
-            Err(error) if error.kind() == ErrorKind::Stale => None,
-            // A source without `extend` would only fill the log.
-            Err(error) if error.kind() == ErrorKind::Invalid => Some(after(began, length / 3)),
-            Err(_) => Some(after(self.clock.now(), length / 30)),
-        };
-        self.entries[id.slot].lease = due.map_or(Lease::Lost(Loss::Lease), Lease::RenewAt);
-        due.inspect(|due| self.sweep_by(*due)).is_none()
+    /// Renews each lease for which half of the time between two renewals has passed.
+    ///
+    /// So leases that have begun at different times soon share their renewals, and a message that has just arrived needs none.
+    fn renew_leases(&mut self, length: Duration, now: Instant) {
+        let soon = after(now, length / 6);
+        let (mut ids, mut receipts, mut next) = (Vec::new(), Vec::new(), None);
+        for (slot, Entry { receipt, lease, .. }) in &mut self.entries {
+            match *lease {
+                Lease::RenewAt(due) if due > soon => next = earliest(next, Some(due)),
+                Lease::RenewAt(_) => {
+                    *lease = Lease::Renewing;
+                    ids.push(DeliveryId { number: receipt.number(), slot });
+                    receipts.push(&*receipt);
+                }
+                Lease::None | Lease::Renewing | Lease::Lost(_) => {}
+            }
+        }
+        let batch = if ids.is_empty() { None } else { extend_batch(&*self.source, &receipts) };
+        match batch {
+            Some(batch) => {
+                self.renewals.push(batch.map(move |results| Renewed { began: now, ids, results }).boxed())
+            }
+            None => {
+                for id in ids {
+                    let renewed = move |result| Renewed { began: now, ids: vec![id], results: vec![result] };
+                    self.renewals.push(self.extend(id).map(renewed).boxed());
+                }
+            }
+        }
+        next.into_iter().for_each(|next| self.sweep_by(next));
     }
+
+    /// Plans the next renewals, which come soon after an error. Returns true if a lease is lost.
+    fn end_renewals(&mut self, Renewed { began, ids, results }: Renewed) -> bool {
+        let Some(length) = self.capabilities.lease else { return false };
+        let (usual, mut has_loss) = (after(began, length / 3), false);
+        for (id, result) in ids.into_iter().zip(results) {
+            let Some(entry) = self.get_mut(id) else { continue };
+            let Err(error) = result else {
+                entry.lease = Lease::RenewAt(usual);
+                self.sweep_by(usual);
+                continue;
+            };
+            self.warn(&error, "could not renew a lease, so the message may be redelivered and handled twice");
+            let due = match error.kind() {
+                ErrorKind::Stale => None,
+                // A source without `extend` would only fill the log.
+                ErrorKind::Invalid => Some(usual),
+                _ => Some(after(self.clock.now(), length / 30)),
+            };
+            self.entries[id.slot].lease = due.map_or(Lease::Lost(Loss::Lease), Lease::RenewAt);
+            has_loss |= due.inspect(|due| self.sweep_by(*due)).is_none();
+        }
+        has_loss
+    }
+}
+
+/// Starts to renew leases with one request, if the source can do that.
+fn extend_batch(
+    source: &dyn MessageSource,
+    receipts: &[&Receipt],
+) -> Option<BoxFuture<'static, Vec<Result<()>>>> {
+    catch("extend", || source.extend_batch(receipts))
+        .unwrap_or_else(|panic| Some(ready(vec![Err(panic); receipts.len()]).boxed()))
 }
 
 /// Starts a settlement. Without a receipt, the message is already settled.

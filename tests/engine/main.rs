@@ -22,6 +22,7 @@ mod parallel;
 mod poison;
 mod prefetch;
 mod refusals;
+mod renewals;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;
