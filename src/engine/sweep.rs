@@ -212,7 +212,10 @@ impl<D: Driver> Shared<D> {
         } else if is_stuck || is_old(state.pace.measured_at()) {
             self.start_fetching(state); // lowers the window of the broker
         }
-        let is_at_rest = is_empty && (is_awaited || state.is_released());
+        // The consumer renews the messages in flight. The next fetch that finds one, and the end of a wait, begin reviews again.
+        let only_waits =
+            is_awaited && state.is_fetching && state.buffer.ready() == 0 && state.delayed.held_bytes() == 0;
+        let is_at_rest = only_waits || is_empty && (is_awaited || state.is_released());
         (!is_at_rest).then(|| after(state.buffer.ready_since().unwrap_or(now), patience))
     }
 }
