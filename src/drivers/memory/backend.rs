@@ -76,7 +76,7 @@ impl Connection {
         })?;
         let mut driver =
             MemoryDriver::new(Arc::clone(&self.memory.0), queue.clone(), topic.unwrap_or(&queue));
-        driver.access = Access::Claimed;
+        driver.set_access(Access::Claimed);
         Ok(Arc::new(Engine::new(driver, self.clock())))
     }
 
@@ -152,7 +152,7 @@ impl Backend for Connection {
             }
             let mut driver =
                 MemoryDriver::with_options(Arc::clone(&self.memory.0), queue.to_owned(), queue, options);
-            driver.access = self.take_access(queue)?;
+            driver.set_access(self.take_access(queue)?);
             driver.elsewhere = elsewhere.cloned();
             Ok(self.memory.open(driver))
         })

@@ -1,9 +1,10 @@
 use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select};
 
 use super::Shared;
 use super::dead_letters::DeadLettering;
@@ -43,14 +44,14 @@ pub(crate) struct MemoryDriver {
     dead_letters: DeadLettering,
     /// The broker with the dead-letter queue, if that is another one.
     pub(super) elsewhere: Option<Broker>,
-    pub(super) access: Access,
+    access: Access,
     source: u64,
-    lease: Option<Duration>,
+    /// The facts from the opening of the source.
+    facts: SourceFacts,
     cuts: Arc<Cuts>,
     received_before: Arc<AtomicU64>,
     last_delivery: AtomicU64,
     keys: LastKeyFacts,
-    has_single_consumer: bool,
     leaves_order_to_consumer: bool,
 }
 
@@ -76,6 +77,19 @@ impl MemoryDriver {
         let cuts = Arc::clone(&found.cuts);
         let dead_letters = DeadLettering::new(&queue, found, options);
         drop(store);
+        let capabilities = Capabilities::new()
+            .with_lease(lease)
+            .with_wait_queues(shared.kind.wait_queues.are_used(false))
+            .with_exact_attempts(shared.kind.has_exact_attempts)
+            .with_retries_overtake(shared.kind.returning.retries_overtake);
+        let facts = SourceFacts {
+            // `wait` misses nothing, so there is no need to poll.
+            poll_interval: LONGEST_WAIT,
+            is_subscriber: name != queue,
+            retry_limits: if has_single_consumer { RetryLimits::NONE } else { shared.kind.retry_limits },
+            has_single_consumer,
+            ..SourceFacts::new("memory", capabilities)
+        };
         let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());
         Self {
             shared,
@@ -85,14 +99,18 @@ impl MemoryDriver {
             elsewhere: None,
             access: Access::Shared,
             source,
-            lease,
+            facts,
             cuts,
             received_before,
             last_delivery: AtomicU64::new(0),
             keys: LastKeyFacts::default(),
-            has_single_consumer,
             leaves_order_to_consumer,
         }
+    }
+
+    pub(super) fn set_access(&mut self, access: Access) {
+        self.access = access;
+        self.facts.capabilities.wait_queues = self.shared.kind.wait_queues.are_used(self.is_owner());
     }
 
     fn is_owner(&self) -> bool {
@@ -187,25 +205,9 @@ impl Driver for MemoryDriver {
 
     fn facts(&self) -> SourceFacts {
         SourceFacts {
-            // `wait` misses nothing, so there is no need to poll.
-            poll_interval: LONGEST_WAIT,
-            is_subscriber: self.name != self.queue,
             keys: KeyFacts { is_left_to_consumer: self.leaves_order_to_consumer, ..self.keys.get() },
-            retry_limits: if self.has_single_consumer {
-                RetryLimits::NONE
-            } else {
-                self.shared.kind.retry_limits
-            },
-            has_single_consumer: self.has_single_consumer,
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
-            ..SourceFacts::new(
-                "memory",
-                Capabilities::new()
-                    .with_lease(self.lease)
-                    .with_wait_queues(self.shared.kind.wait_queues.are_used(self.is_owner()))
-                    .with_exact_attempts(self.shared.kind.has_exact_attempts)
-                    .with_retries_overtake(self.shared.kind.returning.retries_overtake),
-            )
+            ..self.facts
         }
     }
 
@@ -226,7 +228,13 @@ impl Driver for MemoryDriver {
             queue.subscribe(self.source);
             self.keys.set(queue.key_facts());
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
-            queue.fetch(max.min(queue.share(self.place())), bytes, self.source, self.lease, (now, wall))
+            queue.fetch(
+                max.min(queue.share(self.place())),
+                bytes,
+                self.source,
+                self.facts.capabilities.lease,
+                (now, wall),
+            )
         };
         if let Some((_, delivery)) = messages.last() {
             self.last_delivery.store(*delivery, Ordering::Relaxed);
@@ -254,7 +262,10 @@ impl Driver for MemoryDriver {
                 })
                 .collect()
         };
-        self.shared.changed.notify_waiters();
+        // A renewal makes no message available.
+        if !batch.iter().all(|(_, action)| matches!(action, Action::Extend)) {
+            self.shared.changed.notify_waiters();
+        }
         Ok(results)
     }
 
@@ -302,11 +313,8 @@ impl Driver for MemoryDriver {
                     None => pending().await,
                 }
             };
-            tokio::select! {
-                biased;
-                () = changed => {}
-                () = due => return,
-            }
+            // A lease may have been renewed since, so its end is only a reason to look again.
+            select(pin!(changed), pin!(due)).await;
         }
     }
 

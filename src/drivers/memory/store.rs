@@ -4,6 +4,7 @@ mod declaring;
 mod expiration;
 #[cfg(feature = "crash-test")]
 mod extra_deliveries;
+mod lease_ends;
 mod live;
 mod ready;
 mod rotation;
@@ -18,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 pub(super) use self::declaring::QueueSettings;
+use self::lease_ends::LeaseEnds;
 pub(super) use self::live::Bookmark;
 use self::ready::Ready;
 pub(super) use self::rotation::Place;
@@ -29,7 +31,7 @@ use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::broker::Schedule;
-use crate::clock::{Clock, after};
+use crate::clock::{Clock, after, earliest};
 use crate::drivers::contract::facts::amqp::priorities::Levels;
 use crate::drivers::contract::facts::{BrokerKind, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
@@ -80,8 +82,8 @@ pub(super) struct Queue {
     /// The expired messages on their way to the dead-letter queue. `None` if the queue discards them.
     expired: Option<Vec<Stored>>,
     in_flight: BTreeMap<u64, InFlight>,
-    /// The deliveries in `in_flight` that have a lease, by its end.
-    lease_ends: BTreeSet<(Instant, u64)>,
+    /// The ends of the leases in `in_flight`.
+    lease_ends: LeaseEnds,
     pub(super) lease: Option<Duration>,
     /// True if each delivery adds to the attempt, and not only a retry.
     counts_deliveries: bool,
@@ -160,6 +162,15 @@ struct InFlight {
 pub(super) fn next_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Removes the next error that a test has set for this operation.
+fn take_fault(faults: &mut VecDeque<(Operation, Error)>, operation: Operation) -> Option<Error> {
+    if faults.is_empty() {
+        return None;
+    }
+    let position = faults.iter().position(|(faulty, _)| *faulty == operation)?;
+    faults.remove(position).map(|(_, error)| error)
 }
 
 impl Store {
@@ -286,6 +297,9 @@ impl Store {
     ) -> Result<()> {
         let stale = || Error::new(ErrorKind::Stale, "settle");
         let queue = self.queues.get_mut(name).ok_or_else(stale)?;
+        if let Action::Extend = action {
+            return queue.renew(delivery, now).unwrap_or_else(|| Err(stale()));
+        }
         if !queue.in_flight.contains_key(&delivery) {
             return Err(stale());
         }
@@ -302,13 +316,6 @@ impl Store {
         let queue = self.queue(name)?;
         queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
         result?;
-        if let Action::Extend = action {
-            if let Some(entry) = queue.end_delivery(delivery) {
-                let leased_until = entry.lease.map(|lease| after(now, lease));
-                queue.start_delivery(delivery, InFlight { leased_until, ..entry });
-            }
-            return Ok(());
-        }
         let note = queue.notes.remove(&delivery);
         let settled = queue.end_delivery(delivery);
         let mut number = settled.as_ref().map(|entry| entry.stored.number);
@@ -428,15 +435,31 @@ impl Queue {
         fetched
     }
 
+    /// Starts the lease of a delivery again. Returns `None` if the delivery has ended.
+    fn renew(&mut self, delivery: u64, now: Instant) -> Option<Result<()>> {
+        let entry = self.in_flight.get_mut(&delivery)?;
+        if let Some(fault) = take_fault(&mut self.faults, Operation::Extend) {
+            return Some(Err(fault));
+        }
+        if let (Some(lease), Some(end)) = (entry.lease, &mut entry.leased_until) {
+            self.lease_ends.remove(*end);
+            *end = after(now, lease);
+            self.lease_ends.add(*end);
+        }
+        Some(Ok(()))
+    }
+
     fn start_delivery(&mut self, delivery: u64, entry: InFlight) {
-        self.lease_ends.extend(entry.leased_until.map(|end| (end, delivery)));
+        if let Some(end) = entry.leased_until {
+            self.lease_ends.add(end);
+        }
         self.in_flight.insert(delivery, entry);
     }
 
     fn end_delivery(&mut self, delivery: u64) -> Option<InFlight> {
         let entry = self.in_flight.remove(&delivery)?;
         if let Some(end) = entry.leased_until {
-            self.lease_ends.remove(&(end, delivery));
+            self.lease_ends.remove(end);
         }
         Some(entry)
     }
@@ -479,8 +502,7 @@ impl Queue {
 
     /// Returns the next error that a test has set for this operation.
     pub(super) fn fail(&mut self, operation: Operation) -> Result<()> {
-        let position = self.faults.iter().position(|(faulty, _)| *faulty == operation);
-        position.and_then(|index| self.faults.remove(index)).map_or(Ok(()), |(_, error)| Err(error))
+        take_fault(&mut self.faults, operation).map_or(Ok(()), Err)
     }
 
     /// Makes messages available whose delay or lease is over, and removes expired ones.
@@ -489,8 +511,12 @@ impl Queue {
             let ((due, _), delayed) = entry.remove_entry();
             self.make_ready(delayed, due);
         }
-        while let Some(&(end, delivery)) = self.lease_ends.first().filter(|(end, _)| *end <= now) {
-            self.take_back(delivery, Ending::LeaseExpired, end);
+        if self.lease_ends.first().is_some_and(|end| end <= now) {
+            let ends =
+                self.in_flight.iter().filter_map(|(delivery, entry)| Some((entry.leased_until?, *delivery)));
+            for (end, delivery) in BTreeSet::from_iter(ends.filter(|(end, _)| *end <= now)) {
+                self.take_back(delivery, Ending::LeaseExpired, end);
+            }
         }
         self.remove_expired(now);
     }
@@ -580,6 +606,7 @@ impl Queue {
 
     /// Returns the time at which the next message becomes available.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.delayed.keys().take(1).chain(self.lease_ends.first()).map(|(due, _)| *due).min()
+        let delay_end = self.delayed.first_key_value().map(|((end, _), _)| *end);
+        earliest(delay_end, self.lease_ends.first())
     }
 }

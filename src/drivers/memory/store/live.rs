@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{Delayed, Queue, Ready, Stored};
+use super::{Delayed, LeaseEnds, Queue, Ready, Stored};
 use crate::broker::{
     Change, Emptying, Key, KeyCounts, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey,
     Totals,
@@ -116,7 +116,7 @@ impl Queue {
         if matches!(facts.emptying, Emptying::AtOnce { takes_all: true, .. }) {
             self.turns.clear();
             self.in_flight.clear();
-            self.lease_ends.clear();
+            self.lease_ends = LeaseEnds::default();
             self.notes.clear();
         }
         before - Survey::from(self.stats()).known()
