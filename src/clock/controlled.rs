@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio_util::task::TaskTracker;
 
-use self::idle::{Overruns, QUIET_ROUNDS};
+use self::idle::{Advance, Overruns, QUIET_ROUNDS};
 use super::calls::{Asleep, Calls};
 use super::tasks::Tasks;
 use super::{Clock, Sleep, TEST_LIMIT, after, real_time, until};
@@ -66,13 +66,28 @@ struct State {
     next_id: u64,
     /// The number of sleeps that began or ended.
     activity: u64,
+    /// The number of times that code outside of windlass's tasks has read the time or polled a sleep.
+    outside_uses: u64,
+}
+
+impl State {
+    fn next_deadline(&self) -> Option<Instant> {
+        self.sleepers.first_key_value().map(|((deadline, _), _)| *deadline)
+    }
 }
 
 impl ControlledClock {
     /// Creates a clock that shows 2026-01-01 00:00:00 UTC.
     pub fn new() -> Self {
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600);
-        let state = State { now: Instant::now(), wall, sleepers: BTreeMap::new(), next_id: 0, activity: 0 };
+        let state = State {
+            now: Instant::now(),
+            wall,
+            sleepers: BTreeMap::new(),
+            next_id: 0,
+            activity: 0,
+            outside_uses: 0,
+        };
         let advances = TaskTracker::new();
         advances.close(); // so that its `wait` returns whenever it is empty
         Self(Arc::new(Shared {
@@ -111,15 +126,17 @@ impl ControlledClock {
     /// Moves the time forward by `duration`.
     ///
     /// The clock stops at each deadline on the way and lets the woken tasks run. So a task that sleeps for 1 s three
-    /// times in a row is done after `advance(3 s)`.
+    /// times in a row is done after `advance(3 s)`. The manual says how long it waits for
+    /// [your own tasks](crate::guide::testing#your-own-tasks).
     ///
     /// # Panics
     ///
     /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn advance(&self, duration: Duration) {
         let _advancing = self.0.advances.token();
+        let outside_uses = self.lock().outside_uses;
         self.until_idle().await;
-        let end = after(self.now(), duration);
+        let end = after(self.lock().now, duration);
         loop {
             if let Some(call) = self.0.calls.oldest_awake() {
                 self.hint(format_args!(
@@ -131,7 +148,7 @@ impl ControlledClock {
             if !self.step(end) {
                 return;
             }
-            self.until_idle().await;
+            idle::until_idle(self, Some(Advance { end, outside_uses })).await;
         }
     }
 
@@ -162,7 +179,7 @@ impl ControlledClock {
     ///
     /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn until_idle(&self) {
-        idle::until_idle(self).await;
+        idle::until_idle(self, None).await;
     }
 
     /// Waits until other tasks have had some turns, and none of them advances this clock. A timeout cannot end then.
@@ -232,7 +249,7 @@ impl ControlledClock {
     }
 
     fn begin_sleep(&self, deadline: Instant, is_time_limit: bool) -> Sleep {
-        let mut sleeper = Sleeper { clock: self.clone(), deadline, is_time_limit, id: None };
+        let mut sleeper = Sleeper { clock: self.clone(), deadline, is_time_limit, id: None, waker: None };
         Box::pin(future::poll_fn(move |context| sleeper.poll(context.waker())))
     }
 
@@ -241,8 +258,7 @@ impl ControlledClock {
         let mut woken = Vec::new();
         let more = {
             let mut state = self.lock();
-            let next =
-                state.sleepers.keys().next().map(|(deadline, _)| *deadline).filter(|next| *next <= end);
+            let next = state.next_deadline().filter(|next| *next <= end);
             let target = next.unwrap_or(end).max(state.now);
             let moved = target - state.now;
             state.wall = state.wall.checked_add(moved).unwrap_or(state.wall);
@@ -261,6 +277,15 @@ impl ControlledClock {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.state.lock()
     }
+
+    /// Locks the state for a user of the time. An advance must know whether that is the program's own code.
+    fn lock_for_use(&self) -> MutexGuard<'_, State> {
+        let mut state = self.lock();
+        if !self.0.tasks.are_polling() {
+            state.outside_uses += 1;
+        }
+        state
+    }
 }
 
 impl Default for ControlledClock {
@@ -271,11 +296,11 @@ impl Default for ControlledClock {
 
 impl Clock for ControlledClock {
     fn now(&self) -> Instant {
-        self.lock().now
+        self.lock_for_use().now
     }
 
     fn wall(&self) -> SystemTime {
-        self.lock().wall
+        self.lock_for_use().wall
     }
 
     fn sleep_until(&self, deadline: Instant) -> Sleep {
@@ -302,29 +327,37 @@ struct Sleeper {
     /// True if the caller waits for other work meanwhile, and so is not asleep.
     is_time_limit: bool,
     id: Option<u64>,
+    /// A copy of the waker that the clock has, unless the sleep belongs to a call.
+    waker: Option<Waker>,
 }
 
 impl Sleeper {
     fn poll(&mut self, waker: &Waker) -> Poll<()> {
-        // A waker can own another sleep of this clock, so it is cloned and dropped without the lock.
-        let waker = waker.clone();
         let asleep = if self.is_time_limit { None } else { Asleep::begin() };
-        let mut state = self.clock.lock();
+        let is_known = asleep.is_none() && self.waker.as_ref().is_some_and(|known| known.will_wake(waker));
+        if is_known && self.clock.now() < self.deadline {
+            return Poll::Pending;
+        }
+        // A waker can own another sleep of this clock, so it is cloned and dropped without the lock.
+        self.waker = asleep.is_none().then(|| waker.clone());
+        let waker = waker.clone();
+        let mut state = self.clock.lock_for_use();
         if state.now >= self.deadline {
-            let entry = self.id.take().and_then(|id| state.sleepers.remove(&(self.deadline, id)));
+            // The step to the deadline has removed the entry.
+            self.id = None;
             drop(state);
-            drop(entry);
             return Poll::Ready(());
         }
-        if self.id.is_none() {
-            self.id = Some(state.next_id);
+        let id = *self.id.get_or_insert_with(|| {
             state.next_id += 1;
             state.activity += 1;
-        }
-        let before = self.id.and_then(|id| state.sleepers.insert((self.deadline, id), (waker, asleep)));
+            state.next_id
+        });
+        let before = state.sleepers.insert((self.deadline, id), (waker, asleep));
         drop(state);
-        drop(before);
-        self.clock.0.slept.notify_waiters();
+        if before.is_none() {
+            self.clock.0.slept.notify_waiters();
+        }
         Poll::Pending
     }
 }

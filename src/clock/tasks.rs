@@ -25,18 +25,46 @@ pub(crate) fn tracked<F: Future>(clock: &dyn Clock, task: F) -> impl Future<Outp
 
 /// The tasks on one clock.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Tasks {
-    busy: Arc<AtomicUsize>,
+pub(super) struct Tasks(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    alive: AtomicUsize,
+    busy: AtomicUsize,
+    polling: AtomicUsize,
 }
 
 impl Tasks {
+    pub(super) fn alive(&self) -> usize {
+        self.0.alive.load(SeqCst)
+    }
+
     pub(super) fn are_busy(&self) -> bool {
-        self.busy.load(SeqCst) > 0
+        self.0.busy.load(SeqCst) > 0
+    }
+
+    /// Returns true while a task is polled. With a single thread, the caller then is that task.
+    pub(super) fn are_polling(&self) -> bool {
+        self.0.polling.load(SeqCst) > 0
     }
 
     fn begin_work(&self) -> Busy {
-        self.busy.fetch_add(1, SeqCst);
+        self.0.busy.fetch_add(1, SeqCst);
         Busy(self.clone())
+    }
+
+    fn begin_poll(&self) -> Polling<'_> {
+        self.0.polling.fetch_add(1, SeqCst);
+        Polling(self)
+    }
+}
+
+/// Counts a poll until it returns or panics.
+struct Polling<'a>(&'a Tasks);
+
+impl Drop for Polling<'_> {
+    fn drop(&mut self) {
+        self.0.0.polling.fetch_sub(1, SeqCst);
     }
 }
 
@@ -45,7 +73,7 @@ struct Busy(Tasks);
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.busy.fetch_sub(1, SeqCst);
+        self.0.0.busy.fetch_sub(1, SeqCst);
     }
 }
 
@@ -92,6 +120,7 @@ struct Tracked<F> {
 
 impl<F> Tracked<F> {
     fn new(tasks: &Tasks, future: F) -> Self {
+        tasks.0.alive.fetch_add(1, SeqCst);
         let state = Mutex::new(State::Woken { _busy: tasks.begin_work() });
         let task = Arc::new(TaskWaker { tasks: tasks.clone(), state, of_runtime: AtomicWaker::new() });
         Self { future: Box::pin(future), waker: Waker::from(Arc::clone(&task)), task }
@@ -103,6 +132,7 @@ impl<F: Future> Future for Tracked<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let Self { future, task, waker } = self.get_mut();
+        let _polling = task.tasks.begin_poll();
         let busy = Waker::from(Arc::new(task.tasks.begin_work()));
         task.of_runtime.register(context.waker());
         *task.state() = State::Waiting;
@@ -118,6 +148,7 @@ impl<F: Future> Future for Tracked<F> {
 impl<F> Drop for Tracked<F> {
     fn drop(&mut self) {
         *self.task.state() = State::Ended;
+        self.task.tasks.0.alive.fetch_sub(1, SeqCst);
     }
 }
 

@@ -7,6 +7,7 @@ mod batches;
 mod bench;
 mod circuit_breaker;
 mod clock;
+mod clock_stops;
 mod consumer;
 mod crash_test;
 mod decisions;

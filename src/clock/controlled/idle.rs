@@ -1,8 +1,10 @@
 //! Waits until nothing more happens at the current time of a controlled clock.
 //!
 //! The tasks of windlass report whether they can run. For the program's own tasks, a runtime with several threads shows
-//! whether its workers are parked. A current-thread runtime shows nothing, so they get some turns there.
+//! whether its workers are parked. A current-thread runtime shows nothing, so they get some turns there. These turns
+//! cost more than a call of a handler, so an advance leaves most of them out while nothing shows that the program needs them.
 
+use std::mem::replace;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,6 +18,9 @@ use crate::clock::{TEST_LIMIT, real_time};
 
 /// The number of turns for the program's own tasks, after all known work is done.
 pub(super) const QUIET_ROUNDS: u32 = 16;
+
+/// The number of turns in which a future beside the caller, or in a `LocalSet`, can show that it has work.
+const FEW_QUIET_ROUNDS: u32 = 2;
 
 /// The number of rounds without progress after which each further one frees the thread for [`PAUSE`].
 const EAGER_ROUNDS: u32 = 256;
@@ -62,7 +67,34 @@ pub(super) struct Overruns {
     ignores_workers: AtomicBool,
 }
 
-pub(super) async fn until_idle(clock: &ControlledClock) {
+/// A call of `advance`.
+#[derive(Clone, Copy)]
+pub(super) struct Advance {
+    pub(super) end: Instant,
+    /// The number of uses of the clock from outside of windlass's tasks, before this call.
+    pub(super) outside_uses: u64,
+}
+
+impl Advance {
+    /// Returns true if a further stop follows, and only the tasks of windlass seem to run.
+    fn may_hurry(self, clock: &ControlledClock) -> bool {
+        let state = clock.lock();
+        let has_next_stop = state.next_deadline().is_some_and(|next| next <= self.end);
+        let is_used_outside = state.outside_uses != self.outside_uses;
+        drop(state);
+        let has_only_own_tasks = |runtime: Handle| {
+            runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
+                && runtime.metrics().num_alive_tasks() == clock.tasks().alive()
+        };
+        has_next_stop
+            && !is_used_outside
+            && clock.calls().oldest_awake().is_none()
+            && Handle::try_current().is_ok_and(has_only_own_tasks)
+    }
+}
+
+/// Waits at a stop of an `advance`, or else for the test itself.
+pub(super) async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
     let shared = &*clock.0;
     let overruns = &shared.overruns;
     let threads =
@@ -85,11 +117,13 @@ pub(super) async fn until_idle(clock: &ControlledClock) {
         unchanged.rounds += 1;
         let call = waits_for_handlers.then(|| shared.calls.oldest_awake()).flatten();
         let is_busy = shared.tasks.are_busy();
-        if clock.progress() != progress {
-            progress = clock.progress();
+        if replace(&mut progress, clock.progress()) != progress {
             unchanged = Period::new();
         } else if call.is_none() && !is_busy && workers.is_none_or(are_parked) {
             quiet_rounds += 1;
+            if quiet_rounds == FEW_QUIET_ROUNDS && advance.is_some_and(|advance| advance.may_hurry(clock)) {
+                break;
+            }
             continue;
         }
         quiet_rounds = 0;
