@@ -17,6 +17,9 @@ pub(crate) fn cut(text: &str, max_bytes: usize) -> &str {
 
 /// Returns the first characters of a text, with an ellipsis if that is not all. For a text that people read.
 pub fn shorten(text: &str, characters: usize) -> String {
+    if text.len() <= characters {
+        return text.to_owned();
+    }
     match text.char_indices().nth(characters) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),

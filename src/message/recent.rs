@@ -88,7 +88,11 @@ impl<V: Copy + Default> RecentMessages<V> {
 
     /// Changes the value of a message. Returns the new value.
     pub(crate) fn update(&mut self, message: &Message, change: impl FnOnce(&mut V)) -> V {
-        let mut value = self.remove(message);
+        if let Some((value, _)) = self.key(message).and_then(|key| self.values.get_mut(&key)) {
+            change(value);
+            return *value;
+        }
+        let mut value = V::default();
         change(&mut value);
         if self.values.len() == CAPACITY
             && let Some((_, (_, hash))) = self.values.remove_lru()

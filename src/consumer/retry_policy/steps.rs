@@ -19,7 +19,14 @@ fn first_delays() -> impl Iterator<Item = Duration> {
 
 /// Returns the delay after the failure of an attempt, counted from 1.
 pub(super) fn delay(attempt: u32) -> Duration {
-    first_delays().nth(attempt.saturating_sub(1) as usize).unwrap_or(LONGEST)
+    let mut last_attempt = 0;
+    for (seconds, retries) in &STEPS {
+        last_attempt += retries;
+        if attempt <= last_attempt {
+            return Duration::from_secs(*seconds);
+        }
+    }
+    LONGEST
 }
 
 /// Like [`delay`], with jitter, for a policy with this number of `retries`.
