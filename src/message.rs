@@ -14,6 +14,7 @@ mod key;
 mod latest;
 pub(crate) mod overtaking;
 mod priority;
+mod random_id;
 mod recent;
 mod requests;
 mod retention;
@@ -35,6 +36,7 @@ use uuid::Uuid;
 use self::crashes::CrashFacts;
 use self::id::IdOrigin;
 use self::jitter::JitterSeed;
+use self::random_id::Id;
 use crate::backoff::RetryRule;
 
 pub use headers::{HeaderValue, Headers};
@@ -46,6 +48,7 @@ pub use trace::{Propagation, RawContext};
 
 pub(crate) use expiration::{cannot_expire, refuse_expiration};
 pub(crate) use id::Identity;
+pub(crate) use random_id::RandomIds;
 pub(crate) use recent::RecentMessages;
 pub(crate) use requests::{DIRECT_REPLY_TO, is_reply_address};
 
@@ -84,7 +87,7 @@ pub struct Message {
 /// The part of a message that its publisher sets.
 #[derive(Debug, Clone)]
 struct Content {
-    id: String,
+    id: Id,
     body: Bytes,
     headers: Headers,
     content_type: Option<String>,
@@ -134,13 +137,13 @@ impl Message {
 
     /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {
-        Self::identified(Uuid::new_v4().to_string(), body.into()).marked_as_random()
+        Self::identified(String::new(), body.into()).with_random_id()
     }
 
-    /// Creates a message with this id. Faster than `new` and `with_id`, which create a random id first.
+    /// Creates a message with this id.
     pub(crate) fn identified(id: String, body: Bytes) -> Self {
         let content = Content {
-            id,
+            id: Id::Given(id),
             body,
             headers: Headers::new(),
             content_type: None,
@@ -209,7 +212,7 @@ impl Message {
 
     /// Returns the id.
     pub fn id(&self) -> &str {
-        &self.content.id
+        self.content.id.as_str()
     }
 
     /// Returns the body.
@@ -329,7 +332,7 @@ impl Message {
     #[must_use]
     pub fn with_id(self, id: impl Into<String>) -> Self {
         Self { id_origin: IdOrigin::Stored, ..self }.edit(|content| {
-            content.id = id.into();
+            content.id = Id::Given(id.into());
             content.jitter_seed = JitterSeed::Id;
         })
     }

@@ -1,19 +1,26 @@
 //! Publishes many messages with one call.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::stream::{self, FusedStream, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
-use tokio::task::unconstrained;
+use tokio::task::coop::{poll_proceed, unconstrained};
 
 use super::Broker;
 use crate::error::Result;
-use crate::message::Message;
+use crate::message::{Message, RandomIds};
 
 /// The size of the unconfirmed messages at which no further one starts.
 const MAX_BYTES: usize = 16 << 20;
+
+/// The number and the size of the messages that are read before they are sent.
+///
+/// With short steps, the broker works while the program creates messages, and those are sent from the CPU's cache.
+const STEP_COUNT: usize = 64;
+const STEP_BYTES: usize = 256 << 10;
 
 /// # Bulk publishing
 impl Broker {
@@ -78,47 +85,96 @@ impl Broker {
     where
         S: Stream<Item = (Message, T)> + Unpin,
     {
-        let max_count = max_count.min(self.max_unconfirmed(queue)).max(1);
-        let serial_size = self.0.facts.serial_size.unwrap_or(usize::MAX);
-        let mut messages = messages.peekable();
-        let mut unconfirmed = FuturesOrdered::new();
-        let mut bytes = 0;
-        // The first message goes alone, because those that wait for a channel or a lookup can lose their order.
-        let mut allowed = 1;
-        let mut had_own_key = false;
+        let mut admission = Admission::new(self, queue, max_count);
+        let mut ids = RandomIds::default();
+        let mut messages = messages.inspect(move |(message, _)| ids.assign(message)).peekable();
+        let (mut unconfirmed, mut results) = (FuturesOrdered::new(), VecDeque::new());
         stream::poll_fn(move |context: &mut Context<'_>| {
-            while unconfirmed.len() < allowed
-                && bytes < MAX_BYTES
-                && let Poll::Ready(Some((next, _))) = Pin::new(&mut messages).poll_peek(context)
-                && let size = next.size()
-                && let has_own_key = next.has_own_key_in(queue)
-                && (size < serial_size && has_own_key == had_own_key || unconfirmed.is_empty())
-                && let Poll::Ready(Some((message, tag))) = messages.poll_next_unpin(context)
-            {
-                bytes += size;
-                if size >= serial_size || has_own_key != had_own_key {
-                    allowed = 1;
+            while results.is_empty() {
+                // If the broker keeps up, nothing else would let other tasks run.
+                let progress = ready!(poll_proceed(context));
+                let (count_before, bytes_before) = (admission.count, admission.bytes);
+                while admission.count - count_before < STEP_COUNT
+                    && admission.bytes - bytes_before < STEP_BYTES
+                    && admission.has_room()
+                    && let Poll::Ready(Some((next, _))) = Pin::new(&mut messages).poll_peek(context)
+                    && let Some(size) = admission.admit(next)
+                    && let Poll::Ready(Some((message, tag))) = messages.poll_next_unpin(context)
+                {
+                    // A forced yield of tokio would let later messages overtake this one.
+                    let published = unconstrained(match delay {
+                        None => self.publish(queue, message).left_future(),
+                        Some(delay) => Box::pin(self.publish_after(queue, message, delay)).right_future(),
+                    });
+                    unconfirmed.push_back(published.map(move |result| (tag, result, size)));
                 }
-                had_own_key = has_own_key;
-                // A forced yield of tokio would let later messages overtake this one.
-                let published = unconstrained(match delay {
-                    None => self.publish(queue, message).left_future(),
-                    Some(delay) => Box::pin(self.publish_after(queue, message, delay)).right_future(),
-                });
-                unconfirmed.push_back(published.map(move |result| (tag, result, size)));
-            }
-            match ready!(unconfirmed.poll_next_unpin(context)) {
-                Some((tag, result, size)) => {
-                    bytes -= size;
-                    // A large message takes another way, so it does not show that the usual one is open.
-                    if size < serial_size {
-                        allowed = max_count;
-                    }
-                    Poll::Ready(Some((tag, result)))
+                let has_started = admission.count > count_before;
+                // This also sends the new messages, after it has polled those that were woken earlier.
+                while let Poll::Ready(Some((tag, result, size))) = unconfirmed.poll_next_unpin(context) {
+                    admission.finish(size);
+                    results.push_back((tag, result));
                 }
-                None if messages.is_terminated() => Poll::Ready(None),
-                None => Poll::Pending,
+                if !has_started && results.is_empty() {
+                    let has_ended = unconfirmed.is_empty() && messages.is_terminated();
+                    return if has_ended { Poll::Ready(None) } else { Poll::Pending };
+                }
+                progress.made_progress();
             }
+            Poll::Ready(results.pop_front())
         })
+    }
+}
+
+/// Decides when the next message of a bulk may start, so that memory is bounded and the order is kept.
+struct Admission<'a> {
+    queue: &'a str,
+    max_count: usize,
+    serial_size: usize,
+    /// The number and the size of the unconfirmed messages.
+    count: usize,
+    bytes: usize,
+    /// True until a message has shown that its way is open. Those that wait for a channel or a lookup can lose their order.
+    is_serial: bool,
+    had_own_key: bool,
+}
+
+impl<'a> Admission<'a> {
+    fn new(broker: &Broker, queue: &'a str, max_count: usize) -> Self {
+        Self {
+            queue,
+            max_count: max_count.min(broker.max_unconfirmed(queue)),
+            serial_size: broker.0.facts.serial_size.unwrap_or(usize::MAX),
+            count: 0,
+            bytes: 0,
+            is_serial: true,
+            had_own_key: false,
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.count == 0 || !self.is_serial && self.count < self.max_count && self.bytes < MAX_BYTES
+    }
+
+    /// Counts a message and returns its size, unless it takes another way than those that are unconfirmed.
+    fn admit(&mut self, message: &Message) -> Option<usize> {
+        let (size, has_own_key) = (message.size(), message.has_own_key_in(self.queue));
+        if size >= self.serial_size || has_own_key != self.had_own_key {
+            if self.count > 0 {
+                return None;
+            }
+            (self.is_serial, self.had_own_key) = (true, has_own_key);
+        }
+        self.count += 1;
+        self.bytes += size;
+        Some(size)
+    }
+
+    fn finish(&mut self, size: usize) {
+        self.count -= 1;
+        self.bytes -= size;
+        // A large message takes another way, so it does not show that the usual one is open.
+        if size < self.serial_size {
+            self.is_serial = false;
+        }
     }
 }

@@ -42,11 +42,9 @@ impl Message {
     pub(crate) fn with_randomness_of(self, original: &Self) -> Self {
         match original.content.jitter_seed {
             JitterSeed::Id => self,
-            JitterSeed::RandomId | JitterSeed::Number(_) => self.marked_as_random(),
+            JitterSeed::RandomId | JitterSeed::Number(_) => {
+                self.edit(|content| content.jitter_seed = JitterSeed::RandomId)
+            }
         }
-    }
-
-    pub(super) fn marked_as_random(self) -> Self {
-        self.edit(|content| content.jitter_seed = JitterSeed::RandomId)
     }
 }

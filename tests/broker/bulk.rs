@@ -1,14 +1,15 @@
 //! `publish_all`, on a backend that confirms messages when the test allows it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 use windlass::broker::{Backend, BrokerFacts, Publish, QueueStats, View, Visitor};
-use windlass::{Broker, Error, ErrorKind, MessageSource, Result};
+use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
 
 /// Confirms one message for each permit, and refuses an empty one at once.
 struct Gated(Arc<Semaphore>);
@@ -77,4 +78,41 @@ async fn results_have_the_order_of_their_messages_and_go_on_after_an_error() {
     let (results, ()) = tokio::join!(results, async { permits.add_permits(2) });
     assert_eq!(results, [true, true, false, true]);
     assert_eq!(broker.publish_all("orders", [""; 0]).count().await, 0);
+}
+
+#[tokio::test]
+async fn messages_are_sent_soon_after_they_are_read_and_other_tasks_get_turns() {
+    const COUNT: usize = 20_000;
+    let permits = Arc::new(Semaphore::new(COUNT));
+    let broker = Broker::new(Gated(Arc::clone(&permits)));
+    let count_sent = move || COUNT - permits.available_permits();
+    let other_task = tokio::spawn(futures::future::lazy({
+        let count_sent = count_sent.clone();
+        move |_| count_sent()
+    }));
+
+    let messages = (0..COUNT).inspect(|read| assert!(read - count_sent() <= 100)).map(|_| "lamp");
+    broker.publish_all("orders", messages).try_collect::<()>().await.unwrap();
+    assert_eq!(count_sent(), COUNT);
+    assert!(other_task.await.unwrap() < COUNT);
+}
+
+#[tokio::test]
+async fn each_message_gets_its_own_random_id_which_its_clones_share() {
+    let broker = windlass::open("memory:").await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    let mut messages = Vec::from_iter((0..200).map(|_| Message::new("lamp")));
+    messages[1] = Message::new("lamp").with_id("chosen");
+    let (read_early, changed_early) = (messages[2].id().to_owned(), messages[3].clone().with_body("desk"));
+    for half in messages.chunks(100) {
+        broker.publish_all("orders", half.to_vec()).try_collect::<()>().await.unwrap();
+    }
+
+    let stored = broker.browse("orders", 200).await.unwrap();
+    let mut ids = Vec::from_iter(stored.iter().map(Message::id));
+    assert_eq!(ids, Vec::from_iter(messages.iter().map(Message::id)));
+    assert_eq!(ids[1..4], ["chosen", &read_early, changed_early.id()]);
+    assert_eq!(BTreeSet::from_iter(&ids).len(), 200);
+    ids.remove(1);
+    assert!(ids.iter().all(|id| id.len() == 36 && id.parse::<uuid::Uuid>().unwrap().get_version_num() == 4));
 }
