@@ -155,7 +155,7 @@ fn read_identity(key: &[u8]) -> Option<Uuid> {
 }
 
 fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<OutgoingHeader<'a>>> {
-    let mut wanted = BTreeMap::new();
+    let mut wanted = Vec::with_capacity(message.headers().len() + 2);
     let mut as_json = Vec::new();
     // Exports from before 0.1.2 can have `ID_TOPIC`, so that name is no error.
     let is_wanted = |name: &str| name != ID_TOPIC && !without.contains(&name);
@@ -164,7 +164,7 @@ fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<Outgo
             let text = format!("the header name {name:?} is reserved or contains a NUL character; rename it");
             return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
         }
-        wanted.insert(name, to_bytes(name, value)?);
+        wanted.push((name, to_bytes(name, value)?));
         as_json.extend(plain(value).is_none().then_some(name));
     }
     let properties = [
@@ -173,22 +173,30 @@ fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<Outgo
         (ID, Some(message.id())),
         (CORRELATION_ID, message.correlation_id()),
     ];
-    wanted.extend(
-        properties.into_iter().filter_map(|(name, text)| Some((name, Some(text?.as_bytes().into())))),
-    );
+    for (name, text) in properties.into_iter().filter_map(|(name, text)| Some((name, text?))) {
+        set_header(&mut wanted, name, text.as_bytes().into());
+    }
     if !as_json.is_empty() {
-        wanted.insert(JSON_HEADERS, Some(serde_json::json!(as_json).to_string().into_bytes().into()));
+        set_header(&mut wanted, JSON_HEADERS, serde_json::json!(as_json).to_string().into_bytes().into());
     }
     let Some(Record { headers: received, .. }) = message.metadata() else {
-        return Ok(Vec::from_iter(wanted));
+        return Ok(wanted);
     };
 
     // Received headers keep their order and their repetitions, unless the program has changed them.
     let received = received.iter().map(|(name, value)| (name.as_str(), value.as_deref().map(Cow::from)));
-    let mut unchanged = BTreeMap::from_iter(received.clone());
+    let (mut wanted, mut unchanged) = (BTreeMap::from_iter(wanted), BTreeMap::from_iter(received.clone()));
     unchanged.retain(|name, last| wanted.get(name) == Some(last));
     wanted.retain(|name, _| !unchanged.contains_key(name));
     Ok(received.filter(|(name, _)| unchanged.contains_key(name)).chain(wanted).collect())
+}
+
+/// Adds or replaces a header in a list that is sorted by name.
+fn set_header<'a>(headers: &mut Vec<OutgoingHeader<'a>>, name: &'a str, value: Cow<'a, [u8]>) {
+    match headers.binary_search_by_key(&name, |(name, _)| name) {
+        Ok(place) => headers[place].1 = Some(value),
+        Err(place) => headers.insert(place, (name, Some(value))),
+    }
 }
 
 /// Returns the stored form of a value, unless it needs JSON.
