@@ -24,6 +24,7 @@ mod message;
 mod names;
 mod options;
 mod parts;
+mod pool;
 mod publisher;
 mod pull;
 mod queues;

@@ -61,12 +61,6 @@ impl<L: Link> Reconnecting<L> {
         self.lock().usable()
     }
 
-    /// Returns the number of connections that the broker has lost, for any purpose.
-    #[cfg(feature = "nats")]
-    pub(crate) fn lost_connections(&self) -> u64 {
-        self.dialer.lost_connections()
-    }
-
     /// Returns the connection. Connects first if necessary. Cancel safe.
     pub(crate) async fn get(&self) -> Result<Arc<L>> {
         match self.current() {

@@ -11,6 +11,7 @@ use super::connection::{self, Session};
 use super::driver::NatsDriver;
 use super::names::{Names, check_length, check_topic};
 use super::options::Options;
+use super::pool::Pool;
 use super::publisher::Publisher;
 use super::registry::NatsRegistry;
 use super::servers::Servers;
@@ -32,10 +33,10 @@ use crate::queue::check_name;
 use crate::source::MessageSource;
 
 struct Nats {
-    servers: Arc<Servers>,
     startup: Startup,
-    /// Serves all calls except those of sources, which have a connection each.
+    /// Serves all calls except those of sources.
     connection: Arc<Reconnecting<Session>>,
+    pool: Arc<Pool>,
     publisher: Publisher,
     owners: Arc<Owners<NatsRegistry>>,
 }
@@ -50,17 +51,12 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let lease = endpoint.lease.unwrap_or(queues::DEFAULT_LEASE).min(LONGEST_WAIT);
     let owners = Owners::new(NatsRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease);
     let publisher = Publisher::new(Arc::clone(&connection), Arc::clone(&owners), endpoint.publish_timeout);
-    Ok(Broker::new(Nats { servers, startup, connection, publisher, owners }))
+    Ok(Broker::new(Nats { startup, connection, pool: Pool::new(servers), publisher, owners }))
 }
 
 impl Nats {
     async fn open_exclusive(&self, owner: Owner<NatsRegistry>) -> Result<Arc<dyn MessageSource>> {
-        let connect = || {
-            NatsDriver::new(
-                connection::connection(&self.servers, "consume"),
-                Names::exclusive(owner.ownership()),
-            )
-        };
+        let connect = || NatsDriver::new(self.pool.add_source(), Names::exclusive(owner.ownership()));
         let driver = self.startup.repeat(connect).await?;
         owner.open(driver).await
     }
@@ -83,7 +79,7 @@ impl Backend for Nats {
         Box::pin(async move {
             let connect = || async {
                 let names = Names::new("open", queue, options)?;
-                NatsDriver::new(connection::connection(&self.servers, "consume"), names).await
+                NatsDriver::new(self.pool.add_source(), names).await
             };
             open_source(self.startup.repeat(connect).await?).await
         })

@@ -8,14 +8,13 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::LOG;
-use super::connection::Session;
 use super::look::Lookout;
 use super::names::Names;
+use super::pool::PooledConnection;
 use super::pull::LONG_WAIT;
 use super::receiver::{Receiver, Token};
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::connecting::reconnect::Reconnecting;
 use crate::drivers::contract::facts::BrokerKind;
 use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
@@ -35,7 +34,7 @@ const NAK_CHECK_GAP: Duration = Duration::from_millis(50);
 type Transfer = BoxFuture<'static, Result<Vec<(Message, Token)>>>;
 
 pub(super) struct NatsDriver {
-    connection: Reconnecting<Session>,
+    connection: Arc<PooledConnection>,
     receiver: Arc<Receiver>,
     lookout: Lookout,
     /// The transfer that the last fetch has left, and the time at which it is dropped.
@@ -46,10 +45,10 @@ pub(super) struct NatsDriver {
 }
 
 impl NatsDriver {
-    pub(super) async fn new(connection: Reconnecting<Session>, names: Names) -> Result<Self> {
+    pub(super) async fn new(connection: PooledConnection, names: Names) -> Result<Self> {
         let receiver = Arc::new(Receiver::open(&connection.get().await?, names).await?);
         Ok(Self {
-            connection,
+            connection: Arc::new(connection),
             lookout: Lookout::new(&receiver),
             receiver,
             unfinished: Mutex::default(),
@@ -63,8 +62,10 @@ impl NatsDriver {
         let (mut transfer, is_resumed): (Transfer, _) = match unfinished {
             Some((transfer, _)) => (transfer, true),
             None => {
-                let (session, receiver) = (self.connection.get().await?, Arc::clone(&self.receiver));
-                (Box::pin(async move { receiver.fetch(&session, limits).await }), false)
+                // Within the transfer, a slow attempt to connect would look like an empty queue.
+                self.connection.get().await?;
+                let (connection, receiver) = (Arc::clone(&self.connection), Arc::clone(&self.receiver));
+                (Box::pin(async move { receiver.fetch(&connection, limits).await }), false)
             }
         };
         let Some(fetched) = within(&SystemClock, FETCH_LIMIT, &mut transfer).await else {
@@ -156,6 +157,10 @@ impl Driver for NatsDriver {
     async fn wait(&self) {
         if self.unfinished.lock().is_some() {
             return;
+        }
+        // The messages in flight can be large, and so can their dead letters.
+        if !self.receiver.has_deliveries() {
+            self.connection.share_if_quiet();
         }
         if let Err(error) = async { self.receiver.watch(&self.connection.get().await?).await }.await {
             let (queue, error) = (self.queue_name(), Chain(&error));

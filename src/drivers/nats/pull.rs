@@ -12,12 +12,13 @@ use super::delivery::repair_subjects;
 use super::durable::Durable;
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
+use crate::engine::Fetch;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The limit for a batch. The server ends a connection for which 64 MiB wait.
 const MAX_BYTES: usize = 8 << 20;
 
-/// The limit for a batch until the speed of the link is known, and on the slowest links.
+/// The limit for a batch until the speed of the link is known, on the slowest links, and on a shared connection.
 const MIN_BYTES: usize = 256 << 10;
 
 /// The time in which a batch should arrive. Its leases run meanwhile, and settlements wait behind it.
@@ -25,6 +26,9 @@ const TRANSFER_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for a batch whose size the server does not check, if each message is as large as possible.
 const MAX_UNCHECKED_BYTES: usize = 32 << 20;
+
+/// The limit for a batch of a busy source on a shared connection. All its sources together stay below the server's limit.
+const MAX_SHARED_BYTES: usize = 4 << 20;
 
 /// The lowest `max_waiting` for long requests. The server drops one without a reply while all places are taken.
 const ENOUGH_PLACES: usize = 100;
@@ -40,6 +44,37 @@ const HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// The header of a status with the number of messages that the request has not got.
 const UNFILLED: &str = "Nats-Pending-Messages";
+
+/// The share of its connection that a batch may take.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Room {
+    /// The source is quiet, and shares its connection.
+    Small,
+    /// The source is busy, but could not open a connection of its own.
+    Part,
+    /// The source has the connection to itself.
+    Whole,
+}
+
+impl Room {
+    /// Returns the limit for a batch. Only in a small room does it apply to a single message, too.
+    fn bytes(self) -> usize {
+        match self {
+            Self::Small => MIN_BYTES,
+            Self::Part => MAX_SHARED_BYTES,
+            Self::Whole => MAX_UNCHECKED_BYTES,
+        }
+    }
+}
+
+/// The result of a pull.
+pub(super) enum Pulled {
+    /// A batch for which [`Room::Small`] is enough.
+    Small(Vec<Frame>),
+    Large(Vec<Frame>),
+    /// No message was taken, because the next batch needs more than [`Room::Small`].
+    NoRoom,
+}
 
 /// The limits that a consumer sets for requests.
 struct Limits {
@@ -97,26 +132,31 @@ impl Puller {
     pub(super) async fn pull(
         &self,
         session: &Session,
-        max: usize,
-        bytes: usize,
+        room: Room,
+        Fetch { max, bytes }: Fetch,
         wait: Duration,
-    ) -> Result<Vec<Frame>> {
+    ) -> Result<Pulled> {
         let (limits, capacity) = (self.limits(), self.capacity.load(Ordering::Relaxed));
         let (max, bytes) = match limits.skips_large {
-            true => {
-                (max.min(MAX_UNCHECKED_BYTES / session.server.max_payload.clamp(1, MAX_UNCHECKED_BYTES)), 0)
-            }
-            false => (max, bytes.clamp(1, limits.bytes.min(capacity))),
+            true if room == Room::Small => return Ok(Pulled::NoRoom),
+            true => (max.min(room.bytes() / session.server.max_payload.clamp(1, room.bytes())), 0),
+            false => (max, bytes.clamp(1, limits.bytes.min(capacity).min(room.bytes()))),
         };
         let wait = wait.min(limits.wait);
-        match self.request(session, max.min(limits.batch), bytes, wait).await? {
-            (frames, End::TooLarge) if frames.is_empty() => Ok(self.request(session, 1, 0, wait).await?.0),
-            (frames, End::Crowded) if frames.is_empty() => {
+        let (frames, end) = self.request(session, max.min(limits.batch), bytes, wait).await?;
+        Ok(match end {
+            End::TooLarge if frames.is_empty() && room == Room::Small => Pulled::NoRoom,
+            End::TooLarge if frames.is_empty() => Pulled::Large(self.request(session, 1, 0, wait).await?.0),
+            End::Crowded if frames.is_empty() => {
                 SystemClock.sleep(CROWDED_PAUSE).await;
-                Ok(frames)
+                Pulled::Small(frames)
             }
-            (frames, _) => Ok(frames),
-        }
+            End::TooLarge => Pulled::Large(frames),
+            _ if bytes == 0 || frames.iter().map(Frame::size).sum::<usize>() >= MIN_BYTES => {
+                Pulled::Large(frames)
+            }
+            _ => Pulled::Small(frames),
+        })
     }
 
     /// Returns true if the settings of the consumer allow [`watch`](Self::watch).
@@ -165,7 +205,7 @@ impl Puller {
             let status = match replies.next(LIMIT).await {
                 Ok(mut frame) if !frame.reply.is_empty() => {
                     repair_subjects(&mut frame);
-                    size += frame.subject.len() + frame.reply.len() + frame.headers.len() + frame.body.len();
+                    size += frame.size();
                     frames.push(frame);
                     continue;
                 }

@@ -15,7 +15,8 @@ use super::delivery::{Epoch, Numbers};
 use super::durable::Durable;
 use super::message::{Place, is_marker};
 use super::names::{DEFAULT_GROUP, Names, redrive_queue};
-use super::pull::Puller;
+use super::pool::PooledConnection;
+use super::pull::{Pulled, Puller};
 use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use super::{parts, retention};
@@ -138,6 +139,11 @@ impl Receiver {
         once(&self.main).chain(&self.redriven)
     }
 
+    /// Returns true while the source has a message, whether in flight or prefetched.
+    pub(super) fn has_deliveries(&self) -> bool {
+        self.pullers().any(|puller| Arc::strong_count(puller) > 1)
+    }
+
     /// Creates the dead-letter queue of an exclusive queue. It outlives the owner, so it waits for the first dead letter.
     pub(super) async fn prepare_dead_letters(&self, api: Api<'_>) -> Result<()> {
         if self.names.exclusive.is_none() || self.names.is_dead_letter_queue() {
@@ -152,10 +158,14 @@ impl Receiver {
     }
 
     /// Takes a batch from the redrive queue if one is due, or else from the main queue.
-    pub(super) async fn fetch(&self, session: &Arc<Session>, limits: Fetch) -> Result<Vec<(Message, Token)>> {
+    pub(super) async fn fetch(
+        &self,
+        connection: &PooledConnection,
+        limits: Fetch,
+    ) -> Result<Vec<(Message, Token)>> {
         if let Some(puller) = self.redriven.as_ref().filter(|_| *self.redrive_due.lock() <= SystemClock.now())
         {
-            let fetched = self.fetch_from(session, puller, limits, REDRIVE_WAIT).await;
+            let fetched = self.fetch_from(connection, puller, limits, REDRIVE_WAIT).await;
             if fetched.as_ref().is_ok_and(|messages| !messages.is_empty()) {
                 return fetched;
             }
@@ -163,42 +173,49 @@ impl Receiver {
             *self.redrive_due.lock() = after(SystemClock.now(), REDRIVE_INTERVAL);
             fetched?;
         }
-        self.fetch_from(session, &self.main, limits, WAIT).await
+        self.fetch_from(connection, &self.main, limits, WAIT).await
     }
 
     async fn fetch_from(
         &self,
-        session: &Arc<Session>,
+        connection: &PooledConnection,
         puller: &Arc<Puller>,
-        Fetch { max, bytes }: Fetch,
+        limits: Fetch,
         wait: Duration,
     ) -> Result<Vec<(Message, Token)>> {
         let (durable, mut may_repeat) = (&puller.durable, true);
-        let (mark, asked_at, frames) = loop {
-            if durable.is_doubtful(session) {
-                durable.refresh(session, "receive").await;
+        let (session, mark, asked_at, frames) = loop {
+            let (session, room) = connection.for_pull(&self.names.queue).await?;
+            if durable.is_doubtful(&session) {
+                durable.refresh(&session, "receive").await;
             }
             if let Some(fault) = durable.fault().or_else(|| self.hazards.lock().of_acks.clone()) {
                 // An error pauses the source, and so the messages that it already has. A look reports the fault, too.
-                if self.pullers().all(|puller| Arc::strong_count(puller) == 1) {
+                if !self.has_deliveries() {
                     return Err(fault);
                 }
                 SystemClock.sleep(wait).await;
                 return Ok(Vec::new());
             }
             let (mark, asked_at) = (durable.mark(), SystemClock.now());
-            match puller.pull(session, max, bytes, wait).await {
-                Ok(frames) => break (mark, asked_at, frames),
+            match puller.pull(&session, room, limits, wait).await {
+                Ok(Pulled::Small(frames)) => break (session, mark, asked_at, frames),
+                Ok(Pulled::Large(frames)) => {
+                    connection.note_busy();
+                    break (session, mark, asked_at, frames);
+                }
+                Ok(Pulled::NoRoom) => connection.note_busy(),
                 // The request can have exceeded a new limit of the consumer.
                 Err(error) if error.kind() == ErrorKind::Refused && error.is_transient() && may_repeat => {
                     may_repeat = false;
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    return Err(self.explain(session, puller).await.unwrap_or(error));
+                    return Err(self.explain(&session, puller).await.unwrap_or(error));
                 }
                 Err(error) => return Err(error),
             }
         };
+        let session = &session;
         let Some(first) = frames.first() else { return Ok(Vec::new()) };
         if Numbers::of(first).is_some_and(|numbers| mark.is_ahead_of(numbers)) {
             durable.refresh(session, "receive").await;

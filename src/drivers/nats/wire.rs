@@ -41,6 +41,11 @@ pub(super) struct Frame {
 }
 
 impl Frame {
+    /// Returns the size that counts toward the limit of a pull request.
+    pub(super) fn size(&self) -> usize {
+        self.subject.len() + self.reply.len() + self.headers.len() + self.body.len()
+    }
+
     /// Returns the code and the text of a status, such as 503.
     pub(super) fn status(&self) -> Option<(u16, &str)> {
         let line = self.headers.split(|byte| *byte == b'\r').next().filter(|_| self.reply.is_empty())?;

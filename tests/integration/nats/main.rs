@@ -29,6 +29,7 @@ mod replicas;
 mod retry_limits;
 mod security;
 mod settings;
+mod sharing;
 mod steps;
 mod stored;
 

@@ -269,6 +269,23 @@ async fn a_permission_for_acks_that_is_missing_for_a_moment_does_not_end_a_consu
 }
 
 #[tokio::test]
+async fn a_missing_permission_fails_only_its_own_source_on_a_shared_connection() {
+    let Some(nats) = start_editable().await else { return };
+    let (owner, worker) = (nats.broker().await, login(&nats, "worker").await);
+    for queue in ["orders", "mails"] {
+        owner.create_queue(queue).await.unwrap();
+    }
+    let (orders, mails) = (worker.source("orders").await.unwrap(), worker.source("mails").await.unwrap());
+    nats.edit_config("nothing", "'$JS.API.CONSUMER.MSG.NEXT.orders.*'").await;
+    let (mail, ()) = tokio::join!(ack_next(&mails), async {
+        let refused = bounded("the error", orders.receive()).await;
+        assert_error(refused, ErrorKind::Refused, "`$JS.API.CONSUMER.MSG.NEXT.orders.windlass`");
+        owner.publish("mails", "hello").await.unwrap();
+    });
+    assert_eq!(mail.body(), "hello");
+}
+
+#[tokio::test]
 async fn replies_can_have_another_prefix() {
     let config = "authorization { users: [{ user: a, password: x, permissions: { subscribe: 'mine.>' } }] }";
     let nats = Nats::with_config(config, &[]).await;

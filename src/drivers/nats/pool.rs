@@ -1,0 +1,193 @@
+//! Lets quiet sources share a connection, and gives a busy source its own.
+//!
+//! A connection delivers in order, so a large batch would hold up the messages and confirmations of other sources. The
+//! server also closes a connection for which too many bytes wait. So only small batches use a shared connection.
+//!
+//! To a source, a move is like a reconnect, except that the calls which have begun go on.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle};
+
+use super::LOG;
+use super::connection::{self, Session};
+use super::pull::Room;
+use super::servers::Servers;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::connecting::reconnect::Reconnecting;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The number of sources that share a connection. Each has up to two subscriptions, which an account can limit.
+const MAX_SOURCES: usize = 8;
+
+/// The time for which a large batch makes a source busy, and the pause after a failed attempt to move.
+const BUSY_TIME: Duration = Duration::from_secs(20);
+
+type Connection = Arc<Reconnecting<Session>>;
+
+/// The shared connections of a broker. Each closes with its last source.
+pub(super) struct Pool {
+    servers: Arc<Servers>,
+    shared: Mutex<Vec<Weak<Shared>>>,
+}
+
+/// A connection that takes further sources. Each source has one reference, and all others are weak.
+struct Shared {
+    connection: Connection,
+    /// The runtime that reads the connection. The sources of another one must not depend on it.
+    runtime: runtime::Id,
+}
+
+impl Pool {
+    pub(super) fn new(servers: Arc<Servers>) -> Arc<Self> {
+        Arc::new(Self { servers, shared: Mutex::default() })
+    }
+
+    /// Returns the connection for a new source.
+    pub(super) fn add_source(self: &Arc<Self>) -> PooledConnection {
+        let (shared, now) = (self.join(|| self.new_connection()), SystemClock.now());
+        let state = State { place: Place::Shared(shared), busy_until: now, next_move: now };
+        PooledConnection { pool: Arc::clone(self), state: Mutex::new(state) }
+    }
+
+    fn new_connection(&self) -> Connection {
+        Arc::new(connection::connection(&self.servers, "consume"))
+    }
+
+    /// Returns the oldest connection that takes another source. If there is none, shares the `spare` one.
+    fn join(&self, spare: impl FnOnce() -> Connection) -> Arc<Shared> {
+        let (runtime, mut all) = (Handle::current().id(), self.shared.lock());
+        all.retain(|shared| shared.strong_count() > 0);
+        let with_room = all.iter().filter(|shared| shared.strong_count() < MAX_SOURCES);
+        if let Some(shared) = with_room.filter_map(Weak::upgrade).find(|shared| shared.runtime == runtime) {
+            return shared;
+        }
+        let shared = Arc::new(Shared { connection: spare(), runtime });
+        all.push(Arc::downgrade(&shared));
+        shared
+    }
+
+    /// Takes a connection out of the pool if it has only one source.
+    fn take_if_alone(&self, shared: &Arc<Shared>) -> Option<Connection> {
+        let mut all = self.shared.lock();
+        (Arc::strong_count(shared) == 1).then(|| {
+            all.retain(|other| other.as_ptr() != Arc::as_ptr(shared));
+            Arc::clone(&shared.connection)
+        })
+    }
+}
+
+/// The connection of one source.
+pub(super) struct PooledConnection {
+    pool: Arc<Pool>,
+    state: Mutex<State>,
+}
+
+struct State {
+    place: Place,
+    busy_until: Instant,
+    /// The earliest time for an attempt to open a connection of its own.
+    next_move: Instant,
+}
+
+enum Place {
+    Shared(Arc<Shared>),
+    Own(Connection),
+    Closed,
+}
+
+impl Place {
+    fn connection(&self) -> Result<Connection> {
+        match self {
+            Self::Shared(shared) => Ok(Arc::clone(&shared.connection)),
+            Self::Own(connection) => Ok(Arc::clone(connection)),
+            Self::Closed => Err(Error::new(ErrorKind::Closed, "connect")),
+        }
+    }
+}
+
+impl PooledConnection {
+    /// Returns the session. Connects first if necessary. Cancel safe.
+    pub(super) async fn get(&self) -> Result<Arc<Session>> {
+        let connection = self.state.lock().place.connection()?;
+        connection.get().await
+    }
+
+    /// Returns the session if it is usable.
+    pub(super) fn current(&self) -> Option<Arc<Session>> {
+        self.state.lock().place.connection().ok()?.current()
+    }
+
+    /// Returns the number of connections that the broker has lost, for any purpose.
+    pub(super) fn lost_connections(&self) -> u64 {
+        self.pool.servers.dialer.lost_connections()
+    }
+
+    /// Returns the session for a pull, and the room that it has. A busy source first moves to a connection of its own.
+    pub(super) async fn for_pull(&self, queue: &str) -> Result<(Arc<Session>, Room)> {
+        if self.needs_new_connection() {
+            Box::pin(self.move_out(queue)).await;
+        }
+        let (connection, room) = {
+            let state = self.state.lock();
+            let room = match state.place {
+                Place::Own(_) => Room::Whole,
+                _ if SystemClock.now() < state.busy_until => Room::Part,
+                _ => Room::Small,
+            };
+            (state.place.connection()?, room)
+        };
+        Ok((connection.get().await?, room))
+    }
+
+    /// Notes that the source needs more than [`Room::Small`]. If it has no neighbours, it just keeps its connection.
+    pub(super) fn note_busy(&self) {
+        let mut state = self.state.lock();
+        state.busy_until = after(SystemClock.now(), BUSY_TIME);
+        if let Place::Shared(shared) = &state.place
+            && let Some(connection) = self.pool.take_if_alone(shared)
+        {
+            state.place = Place::Own(connection);
+        }
+    }
+
+    fn needs_new_connection(&self) -> bool {
+        let state = self.state.lock();
+        matches!(state.place, Place::Shared(_))
+            && (state.next_move..state.busy_until).contains(&SystemClock.now())
+    }
+
+    /// Opens a connection for this source alone. If that fails, as at the limit of an account, the source stays.
+    async fn move_out(&self, queue: &str) {
+        let own = self.pool.new_connection();
+        if let Err(error) = own.get().await {
+            self.state.lock().next_move = after(SystemClock.now(), BUSY_TIME);
+            tracing::info!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "cannot open a connection for a busy source; it continues on a shared one"
+            );
+            return;
+        }
+        let mut state = self.state.lock();
+        if !matches!(state.place, Place::Closed) {
+            state.place = Place::Own(own);
+        }
+    }
+
+    /// Returns to a shared connection, if the source is no longer busy.
+    pub(super) fn share_if_quiet(&self) {
+        let mut state = self.state.lock();
+        if let Place::Own(own) = &state.place
+            && state.busy_until <= SystemClock.now()
+        {
+            state.place = Place::Shared(self.pool.join(|| Arc::clone(own)));
+        }
+    }
+
+    /// Leaves the connection for good.
+    pub(super) fn close(&self) {
+        self.state.lock().place = Place::Closed;
+    }
+}
