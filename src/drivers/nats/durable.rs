@@ -37,6 +37,8 @@ struct State {
     /// True if something suggests that `known` is out of date.
     is_doubtful: bool,
     is_missing: bool,
+    /// True if the last delivery was the first of its message, and no doubt has come since. Redeliveries go first.
+    is_past_redeliveries: bool,
     /// The error for a setting with which fetching would lose messages.
     fault: Option<Error>,
     epoch: Arc<Epoch>,
@@ -66,6 +68,7 @@ impl Durable {
             read_on: Arc::downgrade(session),
             is_doubtful: false,
             is_missing: false,
+            is_past_redeliveries: false,
             fault: None,
             epoch: Arc::default(),
             newest: Position::default(),
@@ -98,7 +101,14 @@ impl Durable {
 
     /// Lets the next fetch read the consumer first.
     pub(super) fn doubt(&self) {
-        self.lock().is_doubtful = true;
+        let mut state = self.lock();
+        (state.is_doubtful, state.is_past_redeliveries) = (true, false);
+    }
+
+    /// Returns true if the next messages can be those that a stop or a crash has left behind.
+    pub(super) fn may_redeliver(&self) -> bool {
+        let state = self.lock();
+        state.known.num_ack_pending > 0 && !state.is_past_redeliveries
     }
 
     pub(super) fn is_doubtful(&self, session: &Session) -> bool {
@@ -181,6 +191,7 @@ impl Durable {
             if is_replay && Arc::ptr_eq(&state.epoch, &mark.epoch) {
                 state.restart(position.stream_seq);
             }
+            state.is_past_redeliveries = deliveries == 1;
             state.newest.consumer_seq = position.consumer_seq;
             state.newest.stream_seq = state.newest.stream_seq.max(position.stream_seq);
         }

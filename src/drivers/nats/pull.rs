@@ -129,15 +129,19 @@ impl Puller {
     }
 
     /// Takes the messages that are available. If there are none, waits for up to `wait`.
+    ///
+    /// If a redelivery exceeds the limit in bytes, the server moves it behind all other redeliveries. So while there can be
+    /// any, the pull of a source that `is_ordered` has only a limit in messages.
     pub(super) async fn pull(
         &self,
         session: &Session,
         room: Room,
         Fetch { max, bytes }: Fetch,
         wait: Duration,
+        is_ordered: bool,
     ) -> Result<Pulled> {
         let (limits, capacity) = (self.limits(), self.capacity.load(Ordering::Relaxed));
-        let (max, bytes) = match limits.skips_large {
+        let (max, bytes) = match limits.skips_large || is_ordered && self.durable.may_redeliver() {
             true if room == Room::Small => return Ok(Pulled::NoRoom),
             true => (max.min(room.bytes() / session.server.max_payload.clamp(1, room.bytes())), 0),
             false => (max, bytes.clamp(1, limits.bytes.min(capacity).min(room.bytes()))),

@@ -198,7 +198,7 @@ impl Receiver {
                 return Ok(Vec::new());
             }
             let (mark, asked_at) = (durable.mark(), SystemClock.now());
-            match puller.pull(&session, room, limits, wait).await {
+            match puller.pull(&session, room, limits, wait, self.is_ordered.load(Ordering::Relaxed)).await {
                 Ok(Pulled::Small(frames)) => break (session, mark, asked_at, frames),
                 Ok(Pulled::Large(frames)) => {
                     connection.note_busy();
@@ -336,6 +336,10 @@ impl Receiver {
             let found = puller.durable.read_briefly(session, "wait").await;
             if !matches!(&found, Ok(Some(found)) if found.num_ack_pending == 0) {
                 *self.unacked_until.lock() = after(SystemClock.now(), UNACKED_INTERVAL);
+                // The messages are those of another process, which may have crashed.
+                if !self.has_deliveries() {
+                    puller.durable.doubt();
+                }
                 return found.map(|_| true);
             }
         }

@@ -126,6 +126,29 @@ async fn the_messages_of_a_crashed_consumer_reach_an_idle_ordered_source_in_orde
     }
 }
 
+/// The server moves a redelivery for which a request has no room behind the others.
+#[tokio::test]
+async fn large_requeued_messages_reach_an_ordered_source_in_order() {
+    let (_nats, broker) = with_queue().await;
+    for number in 0..6 {
+        broker.publish("orders", vec![number; 300_000]).await.unwrap();
+    }
+    let open = async || {
+        let source = broker.source("orders").await.unwrap();
+        source.set_prefetch(Prefetch::default().with_ordered(true));
+        source
+    };
+    let (stopped, mut in_flight) = (open().await, Vec::new());
+    for _ in 0..6 {
+        in_flight.push(receive(&stopped).await);
+    }
+    stopped.close().await.unwrap();
+    let restarted = open().await;
+    for number in 0..6 {
+        assert_eq!(ack_next(&restarted).await.body()[0], number);
+    }
+}
+
 #[tokio::test]
 async fn an_ordered_source_waits_long_if_no_message_can_return() {
     let (nats, broker) = with_queue().await;
