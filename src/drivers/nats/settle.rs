@@ -121,9 +121,9 @@ impl Settler<'_> {
                     Err(error) => failed.push((index, Err(error))),
                 }
             }
-            [failed, self.carry_out(&acks).await].concat()
+            [failed, self.carry_out(acks).await].concat()
         };
-        let (sent, copied) = join(self.carry_out(&commands), dead_letter).await;
+        let (sent, copied) = join(self.carry_out(commands), dead_letter).await;
         sent.into_iter().chain(copied).for_each(|(index, result)| results[index] = result);
         // A delivery outlives its connection, so the engine can repeat the batch on a new one.
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
@@ -282,11 +282,15 @@ impl Settler<'_> {
     }
 
     /// Sends commands, and deletes the parts of the acked messages. Returns each result with the index of its action.
-    async fn carry_out(&self, commands: &[Command<'_>]) -> Vec<(usize, Result<()>)> {
+    async fn carry_out(&self, mut commands: Vec<Command<'_>>) -> Vec<(usize, Result<()>)> {
+        // A work queue drops its oldest message at little cost. For any other, it may rewrite the whole file.
+        if commands.iter().all(|command| command.text == ACK) {
+            commands.sort_unstable_by_key(|command| command.token.sequence());
+        }
         let sent_at = SystemClock.now();
-        let results = match self.ack_together(commands).await {
+        let results = match self.ack_together(&commands).await {
             true => vec![Some(Ok(())); commands.len()],
-            false => self.confirm(commands).await,
+            false => self.confirm(&commands).await,
         };
         let acked = commands.iter().zip(&results).filter_map(|(Command { token, text, .. }, result)| {
             let is_due = !token.parts.is_empty() && *text == ACK && matches!(result, Some(Ok(())));
@@ -311,22 +315,20 @@ impl Settler<'_> {
             .collect()
     }
 
-    /// Tries to ack several messages of one consumer with a single reply. Returns true if the server has confirmed them.
+    /// Tries to send the sorted acks of one consumer with a single reply. Returns true if the server has confirmed them.
     ///
     /// A consumer handles its acks in order, and ignores only those beyond its position. So the reply for the highest
     /// sequence, which is sent last, stands for all. That does not hold among peers, where a new leader can begin
     /// between two acks.
     async fn ack_together(&self, commands: &[Command<'_>]) -> bool {
-        let tokens = commands.iter().map(|command| command.token);
-        let Some(last) = tokens.clone().max_by_key(|token| token.sequence()) else { return false };
+        let [others @ .., Command { token: last, .. }] = commands else { return false };
         let are_alike = commands
             .iter()
             .all(|command| command.text == ACK && ptr::eq(command.token.durable(), last.durable()));
-        if commands.len() == 1 || !are_alike || self.session.has_peers() {
+        if others.is_empty() || !are_alike || self.session.has_peers() {
             return false;
         }
-        let others = tokens.filter(|token| !ptr::eq(*token, last));
-        self.session.send_without_replies(others.map(|token| &token.frame.reply), ACK);
+        self.session.send_without_replies(others.iter().map(|other| &other.token.frame.reply), ACK);
         let reply = self.session.send("settle", last.frame.reply.clone(), b"", ACK);
         // After any other outcome, the caller repeats each ack, and so learns its result.
         matches!(within(&SystemClock, LAST_PATIENCE, reply.get()).await, Some(Ok(_)))

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
+use serde_json::Value;
 use windlass::MessageSource;
 use windlass::source::Receipt;
 
 use crate::support::nats::Nats;
-use crate::support::{Direction, Proxy, receive, until};
+use crate::support::{Direction, Proxy, bounded, receive, until};
 
 const COUNT: usize = 100;
 
@@ -42,6 +43,21 @@ async fn a_batch_of_acks_needs_no_reply_for_each() {
         sent_messages(&nats).await < before + COUNT as u64 / 2
     })
     .await;
+}
+
+/// In any other order, the server rewrites its files.
+#[tokio::test]
+async fn a_batch_of_acks_is_sent_oldest_first() {
+    let nats = Nats::start().await;
+    let plain = nats.plain().await;
+    let (source, receipts) = receive_all(nats.server.port()).await;
+    let acks = plain.client.subscribe("$JS.ACK.>").await.unwrap();
+    plain.call("INFO", Value::Null).await;
+    source.ack_batch(receipts).await.into_iter().for_each(Result::unwrap);
+    let sequences =
+        acks.take(COUNT).map(|ack| ack.subject.rsplit('.').nth(3).unwrap().parse::<usize>().unwrap());
+    let sequences: Vec<_> = bounded("all acks arrive", sequences.collect()).await;
+    assert_eq!(sequences, Vec::from_iter(1..=COUNT));
 }
 
 #[tokio::test]
