@@ -23,6 +23,7 @@ mod look;
 mod message;
 mod names;
 mod options;
+mod output;
 mod parts;
 mod pool;
 mod publisher;

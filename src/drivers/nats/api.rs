@@ -265,7 +265,7 @@ impl Api<'_> {
     }
 
     /// Sends a request without a time limit, and reads the JSON of its reply.
-    async fn request<T: DeserializeOwned>(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<T> {
+    async fn request<T: DeserializeOwned>(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<T> {
         #[derive(Deserialize)]
         struct Outcome {
             error: Option<Refusal>,
@@ -303,7 +303,7 @@ impl Api<'_> {
     }
 
     /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
-    pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
+    pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<u64> {
         Ok(self.confirm(subject, headers, body).await?.ok_or_else(|| reserved_key(self.operation))?.seq)
     }
 
@@ -315,7 +315,7 @@ impl Api<'_> {
         self,
         subject: Bytes,
         headers: &[u8],
-        body: &[u8],
+        body: Bytes,
     ) -> Result<Option<Confirmation>> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
         check_size(
@@ -340,7 +340,7 @@ impl Api<'_> {
         expected: &[u16],
     ) -> Result<Option<T>> {
         let subject = format!("{}.{endpoint}", self.session.options.api_prefix);
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         // A cluster of version 2.10 can apply the update of a new stream without a reply.
         let is_idempotent = [".INFO.", ".LIST.", ".GET.", ".NAMES.", "STREAM.UPDATE."]
             .iter()
@@ -351,7 +351,7 @@ impl Api<'_> {
         let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
         for round in 0..rounds {
             if round == 0 || may_repeat {
-                requests.push(self.request(subject.clone().into(), b"", body.as_bytes()));
+                requests.push(self.request(subject.clone().into(), b"", body.clone()));
             }
             match self.session.unless_silent(ASK_AGAIN, requests.next()).await.flatten() {
                 Some(Err(error)) if Refusal::is(&error, expected) => return Ok(None),

@@ -72,7 +72,7 @@ async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, seque
         "$JS.ACK.{}.{}.1.{sequence}.{}.0.0",
         stream.name, consumer.name, consumer.delivered.consumer_seq
     );
-    let reply = api.session.send(api.operation, subject.into(), b"", b"-NAK").get();
+    let reply = api.session.send(api.operation, subject.into(), b"", "-NAK").get();
     let reply = api.session.unless_silent(LIMIT, reply).await;
     reply
         .ok_or_else(|| {

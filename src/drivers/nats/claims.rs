@@ -120,7 +120,7 @@ pub(super) async fn open(api: Api<'_>, stream: &str, owner: &str) -> Result<()> 
     // Before 2.10.28, a restart empties a stream that still has the message with its `first_seq`. So no message gets it.
     if found.content.last_seq < found.first_seq {
         let headers = Block::for_stream(stream).end();
-        api.through_election(|| api.store(names::claim_mark(stream).into(), &headers, b"")).await?;
+        api.through_election(|| api.store(names::claim_mark(stream).into(), &headers, "".into())).await?;
     }
     let first = first_kept(&reader, &found).to_string();
     found.metadata.extend([(OWNER.into(), owner.into()), (FIRST_KEPT.into(), first)]);

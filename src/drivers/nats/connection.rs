@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,6 +18,7 @@ use super::LOG;
 use super::errors::{denied, denied_subject, no_responders, of_io, of_server, socket_closed};
 use super::handshake::{Opened, REPLIES, Server, ServerInfo};
 use super::options::{LOCAL_API, Options};
+use super::output::Output;
 use super::servers::Servers;
 use super::wire::{self, Frame, Operation};
 use crate::clock::{Clock, SystemClock, within};
@@ -33,9 +34,6 @@ pub(super) const LIMIT: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(4);
 
 const BUFFER: usize = 64 * 1024;
-
-/// The size of a write below which a burst counts as over.
-const SMALL_WRITE: usize = 4 * 1024;
 
 /// Creates a connection that opens at its first use. `purpose` is a word for the log.
 pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Reconnecting<Session> {
@@ -63,7 +61,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    output: BytesMut,
+    output: Output,
     /// The requests without their last reply, by number. Empty once there is an `end`.
     waiters: FxHashMap<u64, Waiter>,
     last_number: u64,
@@ -127,18 +125,22 @@ impl Session {
         operation: &'static str,
         subject: Bytes,
         headers: &[u8],
-        body: &[u8],
+        body: impl Into<Bytes>,
     ) -> Reply<'_> {
         let (sender, receiver) = oneshot::channel();
-        let number = self.start(Waiter { operation, subject, sink: Sink::One(sender) }, headers, body);
+        let number = self.start(Waiter { operation, subject, sink: Sink::One(sender) }, headers, body.into());
         Reply { request: Request { session: self, number, operation, is_open: true }, receiver }
     }
 
     /// Sends the same body to each subject, and asks for no replies.
-    pub(super) fn send_without_replies<'a>(&self, subjects: impl Iterator<Item = &'a Bytes>, body: &[u8]) {
+    pub(super) fn send_without_replies<'a>(
+        &self,
+        subjects: impl Iterator<Item = &'a Bytes>,
+        body: &'static str,
+    ) {
         let mut state = self.shared.lock();
         if state.end.is_none() {
-            subjects.for_each(|subject| wire::publish(&mut state.output, subject, "", b"", body));
+            subjects.for_each(|subject| wire::publish(&mut state.output, subject, b"", b"", body.into()));
             self.shared.has_output.notify_one();
         }
     }
@@ -148,12 +150,12 @@ impl Session {
         &self,
         operation: &'static str,
         subject: Bytes,
-        body: &[u8],
+        body: impl Into<Bytes>,
         count: usize,
     ) -> Replies<'_> {
         // There is room for the status, and for the error of the connection.
         let (sender, receiver) = mpsc::channel(count + 2);
-        let number = self.start(Waiter { operation, subject, sink: Sink::Many(sender) }, b"", body);
+        let number = self.start(Waiter { operation, subject, sink: Sink::Many(sender) }, b"", body.into());
         Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
     }
 
@@ -182,7 +184,7 @@ impl Session {
         self.shared.ping().await.map_err(ended)
     }
 
-    fn start(&self, waiter: Waiter, headers: &[u8], body: &[u8]) -> u64 {
+    fn start(&self, waiter: Waiter, headers: &[u8], body: Bytes) -> u64 {
         let mut state = self.shared.lock();
         state.last_number += 1;
         let number = state.last_number;
@@ -199,7 +201,7 @@ impl Session {
                 inbox
             }
         };
-        wire::publish(&mut state.output, &waiter.subject, &reply, headers, body);
+        wire::publish(&mut state.output, &waiter.subject, reply.as_bytes(), headers, body);
         state.waiters.insert(number, waiter);
         drop(state);
         self.shared.has_output.notify_one();
@@ -309,7 +311,7 @@ impl Shared {
         };
         let waiters = {
             let mut state = self.lock();
-            (state.end, state.output) = (Some(reason.clone()), BytesMut::new());
+            (state.end, state.output) = (Some(reason.clone()), Output::default());
             state.pings.clear();
             take(&mut state.waiters)
         };
@@ -320,18 +322,11 @@ impl Shared {
     }
 
     async fn write(&self, mut socket: WriteHalf<Socket>) -> Result<Infallible> {
-        let mut output = BytesMut::new();
+        let mut output = Output::default();
         loop {
             self.has_output.notified().await;
             swap(&mut output, &mut self.lock().output);
-            socket.write_all(&output).await.map_err(of_io)?;
-            socket.flush().await.map_err(of_io)?;
-            // A burst of large messages must not keep its memory. On a quiet connection, the next pings free it.
-            if output.capacity() > BUFFER * 16 && output.len() < SMALL_WRITE {
-                output = BytesMut::new()
-            } else {
-                output.clear()
-            }
+            output.write_to(&mut socket).await.map_err(of_io)?;
         }
     }
 
@@ -371,14 +366,14 @@ impl Shared {
         let ((sender, pong), mut state) = (oneshot::channel(), self.lock());
         if state.end.is_none() {
             state.pings.push_back(sender);
-            state.output.put_slice(wire::PING);
+            state.output.put(wire::PING);
             self.has_output.notify_one();
         }
         pong
     }
 
     fn put(&self, operation: &[u8]) {
-        self.lock().output.put_slice(operation);
+        self.lock().output.put(operation);
         self.has_output.notify_one();
     }
 

@@ -76,7 +76,7 @@ impl NatsDriver {
         // The engine counts the leases from the start of this call, and the server from the start of the transfer.
         if is_resumed && let Some(session) = self.connection.current() {
             for (_, token) in &messages {
-                drop(session.send("receive", token.frame.reply.clone(), b"", b"+WPI"));
+                drop(session.send("receive", token.frame.reply.clone(), b"", "+WPI"));
                 *token.leased_at.lock() = SystemClock.now();
             }
         }

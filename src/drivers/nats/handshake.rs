@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::errors::{of_io, of_server, socket_closed};
 use super::login::Login;
 use super::options::Options;
+use super::output::Output;
 use super::wire::{self, Operation};
 use crate::connection::Tls;
 use crate::error::{Error, ErrorKind, Result};
@@ -137,7 +138,7 @@ pub(super) async fn open(options: &Options, access: &Access, server: &Server) ->
     }
     let inbox = format!("{}.{}", options.inbox_prefix, Uuid::new_v4().simple());
     let login = access.login.clone().sign(&info.nonce)?;
-    let sent = send(&mut socket, &introduction(&options.connection_name, login, &inbox)?).await;
+    let sent = introduction(&options.connection_name, login, &inbox)?.write_to(&mut socket).await;
     // Reads even after an error, because a server that has closed the socket may have sent its reason.
     let mut pongs = 0;
     while pongs < PINGS {
@@ -153,7 +154,7 @@ pub(super) async fn open(options: &Options, access: &Access, server: &Server) ->
 }
 
 /// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
-fn introduction(name: &str, login: Login, inbox: &str) -> Result<BytesMut> {
+fn introduction(name: &str, login: Login, inbox: &str) -> Result<Output> {
     let connect = Connect {
         name,
         lang: "rust",
@@ -166,9 +167,10 @@ fn introduction(name: &str, login: Login, inbox: &str) -> Result<BytesMut> {
     };
     let json = serde_json::to_string(&connect);
     let json = json.map_err(|error| Error::new(ErrorKind::Other, "connect").with_source(error))?;
-    let mut output = BytesMut::from(format!("CONNECT {json}\r\n").as_str());
+    let mut output = Output::default();
+    output.put(format!("CONNECT {json}\r\n").as_bytes());
     wire::subscribe(&mut output, &format!("{inbox}.*"), REPLIES);
-    output.put_slice(&wire::PING.repeat(PINGS));
+    output.put(&wire::PING.repeat(PINGS));
     Ok(output)
 }
 

@@ -29,19 +29,20 @@ pub(super) async fn store_copy(
     let (headers, body) = (Block::for_stream(stream).end_copy(message, group)?, message.body());
     let max_payload = api.session.server.max_payload;
     if headers.len() + body.len() <= max_payload {
-        match api.store(names::subject(stream).into(), &headers, body).await {
+        match api.store(names::subject(stream).into(), &headers, body.clone()).await {
             Err(error) if Refusal::is(&error, &Refusal::TOO_LARGE) => {}
             stored => return stored.map(drop),
         }
     }
-    let (whole, mut sequences) = ([&headers[..], body].concat(), Vec::new());
+    let (whole, mut sequences) = (Bytes::from([&headers[..], body].concat()), Vec::new());
     let stored = async {
         for part in whole.chunks((whole.len().min(max_payload) / 2).max(1)) {
+            let part = whole.slice_ref(part);
             sequences.push(store_part(api, names::parts(stream), Block::for_stream(stream), part).await?);
         }
         let list: Vec<_> = sequences.iter().map(u64::to_string).collect();
-        store_part(api, names::subject(stream), Block::for_stream(stream).with(PARTS, &list.join(",")), b"")
-            .await
+        let head = Block::for_stream(stream).with(PARTS, &list.join(","));
+        store_part(api, names::subject(stream), head, Bytes::new()).await
     };
     let Err(error) = stored.await else { return Ok(()) };
     // Otherwise the copy may exist, and need its parts.
@@ -52,9 +53,9 @@ pub(super) async fn store_copy(
 }
 
 /// Waits for a leader, because a caller that starts again would leave the earlier parts behind.
-async fn store_part(api: Api<'_>, subject: String, headers: Block, body: &[u8]) -> Result<u64> {
+async fn store_part(api: Api<'_>, subject: String, headers: Block, body: Bytes) -> Result<u64> {
     let (subject, headers) = (Bytes::from(subject), headers.end());
-    api.through_election(|| api.store(subject.clone(), &headers, body)).await
+    api.through_election(|| api.store(subject.clone(), &headers, body.clone())).await
 }
 
 /// Converts a stored message, and loads its parts if it has some. Returns their sequences, too.

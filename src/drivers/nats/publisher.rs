@@ -261,7 +261,9 @@ impl Publisher {
         let store = |session: Arc<Session>| async move {
             let end = after(SystemClock.now(), self.limit / 2);
             loop {
-                if let Some(stored) = api(&session).confirm(subject.clone(), headers, message.body()).await? {
+                if let Some(stored) =
+                    api(&session).confirm(subject.clone(), headers, message.body().clone()).await?
+                {
                     confirmation.get_or_init(|| stored);
                     return Ok(());
                 }

@@ -120,8 +120,7 @@ impl Puller {
 
     /// Returns an error if the user may not ask for messages. The request is invalid, so it takes none.
     pub(super) async fn check_permission(&self, session: &Session) -> Result<()> {
-        match session.unless_silent(LIMIT, session.send("open", self.subject.clone(), b"", b"{").get()).await
-        {
+        match session.unless_silent(LIMIT, session.send("open", self.subject.clone(), b"", "{").get()).await {
             Some(Err(error)) if !error.is_transient() => Err(error),
             // The first fetch reports any other fault that lasts.
             _ => Ok(()),
@@ -179,8 +178,7 @@ impl Puller {
         let request = json!({
             "batch": 1, "max_bytes": 1, "expires": expires.as_nanos() as u64, "idle_heartbeat": heartbeat.as_nanos() as u64,
         });
-        let mut replies =
-            session.send_for_many("wait", self.subject.clone(), request.to_string().as_bytes(), 1);
+        let mut replies = session.send_for_many("wait", self.subject.clone(), request.to_string(), 1);
         let end = loop {
             match replies.next(HEARTBEAT + LIMIT).await {
                 Ok(frame) if matches!(frame.status(), Some((100, _))) => {}
@@ -201,8 +199,7 @@ impl Puller {
         // Without `expires`, a request to a paused or full consumer would never end.
         let (expires, began) = (wait.as_nanos() as u64, SystemClock.now());
         let request = json!({ "batch": max, "max_bytes": bytes, "expires": expires, "no_wait": true });
-        let mut replies =
-            session.send_for_many("receive", self.subject.clone(), request.to_string().as_bytes(), max);
+        let mut replies = session.send_for_many("receive", self.subject.clone(), request.to_string(), max);
         let (mut frames, mut expected, mut size, mut end) = (Vec::new(), max, 0, End::Done);
         // The server sends no status after a batch that has exactly the allowed size.
         while frames.len() < expected && (bytes == 0 || size < bytes) {

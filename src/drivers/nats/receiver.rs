@@ -227,7 +227,7 @@ impl Receiver {
             && let Err(fault) = durable.check_bodies(session).await
         {
             // If a requeue fails, the message returns when its lease ends.
-            frames.into_iter().for_each(|frame| drop(session.send("receive", frame.reply, b"", b"-NAK")));
+            frames.into_iter().for_each(|frame| drop(session.send("receive", frame.reply, b"", "-NAK")));
             return Err(fault);
         }
         let (puller, arrived_at) = (Arc::clone(puller), SystemClock.now());
@@ -236,7 +236,7 @@ impl Receiver {
         for frame in frames {
             if is_marker(&frame) {
                 // If the ack is lost, the marker returns when its lease ends.
-                drop(session.send("receive", frame.reply, b"", b"+ACK"));
+                drop(session.send("receive", frame.reply, b"", "+ACK"));
                 continue;
             }
             match self.convert(Api { session, operation: "receive" }, &batch, frame).await {

@@ -190,7 +190,7 @@ async fn create_reader(api: Api<'_>, ownership: &Ownership, address: &Address) -
 /// Shows a consumer that its owner is alive. The server counts each ack as activity, also one for no message.
 async fn touch(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     let renew = || async {
-        let reply = api.session.send(api.operation, twins::probe(stream, consumer), b"", b"+WPI");
+        let reply = api.session.send(api.operation, twins::probe(stream, consumer), b"", "+WPI");
         let reply = api.session.unless_silent(LIMIT / 2, reply.get()).await;
         reply.ok_or_else(|| Error::new(ErrorKind::Timeout, api.operation))?.map(drop)
     };

@@ -52,7 +52,7 @@ async fn first_start(api: Api<'_>, subject: String, new: i64) -> Result<i64> {
         return Ok(stored);
     }
     let body = new.to_string();
-    let store = api.through_election(|| api.store(subject.clone().into(), b"", body.as_bytes()));
+    let store = api.through_election(|| api.store(subject.clone().into(), b"", body.clone().into()));
     let confirmed = within(&SystemClock, LIMIT, store).await;
     confirmed
         .ok_or_else(|| api.error(ErrorKind::Timeout, format!("stream \"{STREAM}\" did not reply")))??;

@@ -1,12 +1,12 @@
 //! Sends acks and naks, and finds out what has become of those that the server does not confirm.
 
-use std::borrow::Cow;
 use std::future::pending;
 use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -35,8 +35,8 @@ const LAST_PATIENCE: Duration = Duration::from_secs(1);
 /// The time for which a delivery or a reply shows that the consumer has not been replaced.
 const TRUST: Duration = Duration::from_secs(1);
 
-const ACK: &[u8] = b"+ACK";
-const RENEWAL: &[u8] = b"+WPI";
+const ACK: &str = "+ACK";
+const RENEWAL: &str = "+WPI";
 
 /// The cause of a dead letter whose requeue would have dropped it.
 const LAST_DELIVERY: &str = "max_deliver";
@@ -45,19 +45,19 @@ const LAST_DELIVERY: &str = "max_deliver";
 struct Command<'a> {
     index: usize,
     token: &'a Delivered,
-    text: Cow<'static, [u8]>,
+    text: Bytes,
 }
 
 impl Command<'_> {
     /// Returns false for a nak. A second one could requeue the next delivery, which another handler has.
     fn is_idempotent(&self) -> bool {
-        [ACK, RENEWAL].contains(&&*self.text)
+        self.text == ACK || self.text == RENEWAL
     }
 }
 
 /// The first step of an action.
 enum Step<'a> {
-    Send(Cow<'static, [u8]>),
+    Send(Bytes),
     /// Stores a dead letter, and then acks. Without one, the message is on its last delivery.
     Copy(Option<&'a Message>),
 }
@@ -218,9 +218,9 @@ impl Settler<'_> {
             Action::Requeue if is_last_delivery() => Step::Copy(None),
             Action::Retry { delay, .. } if !delay.is_zero() => {
                 let nanoseconds = LONGEST_WAIT.min(*delay).as_nanos();
-                Step::Send(format!("-NAK {{\"delay\":{nanoseconds}}}").into_bytes().into())
+                Step::Send(format!("-NAK {{\"delay\":{nanoseconds}}}").into())
             }
-            Action::Retry { .. } | Action::Requeue => Step::Send(b"-NAK".into()),
+            Action::Retry { .. } | Action::Requeue => Step::Send("-NAK".into()),
         };
         let hazard = match &step {
             Step::Copy(_) => hazards.of_acks.as_ref().or(hazards.of_dead_letters.as_ref()),
@@ -307,9 +307,7 @@ impl Settler<'_> {
             .iter()
             .zip(results)
             .map(|(command, result)| match result.unwrap_or_else(unconfirmed) {
-                Ok(()) if *command.text == *RENEWAL => {
-                    (command.index, accept_renewal(command.token, sent_at))
-                }
+                Ok(()) if command.text == RENEWAL => (command.index, accept_renewal(command.token, sent_at)),
                 result => (command.index, result),
             })
             .collect()
@@ -345,8 +343,12 @@ impl Settler<'_> {
         while results.iter().any(Option::is_none) && SystemClock.now() < end {
             for (place, command) in commands.iter().enumerate() {
                 if is_due[place] && results[place].is_none() {
-                    let reply =
-                        self.session.send("settle", command.token.frame.reply.clone(), b"", &command.text);
+                    let reply = self.session.send(
+                        "settle",
+                        command.token.frame.reply.clone(),
+                        b"",
+                        command.text.clone(),
+                    );
                     replies.push(reply.get().map(move |reply| (place, reply.map(drop))));
                     is_due[place] = command.is_idempotent();
                 }

@@ -56,7 +56,7 @@ pub(super) fn probe(stream: &str, consumer: &str) -> Bytes {
 
 /// Renews the lease of a message that does not exist, and returns true if `count` consumers confirm that.
 async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -> bool {
-    let mut replies = api.session.send_for_many(api.operation, probe(stream, consumer), b"+WPI", count);
+    let mut replies = api.session.send_for_many(api.operation, probe(stream, consumer), "+WPI", count);
     for _ in 0..count {
         match replies.next(PATIENCE).await {
             Ok(_) => {}

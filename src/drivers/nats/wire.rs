@@ -4,8 +4,9 @@
 
 use std::str::FromStr;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
+use super::output::Output;
 use crate::error::{Error, ErrorKind, Result};
 
 pub(super) const PING: &[u8] = b"PING\r\n";
@@ -130,35 +131,37 @@ pub(super) fn not_nats() -> Error {
 }
 
 /// Appends a message. The subjects must have no whitespace.
-pub(super) fn publish(output: &mut BytesMut, subject: &[u8], reply: &str, headers: &[u8], body: &[u8]) {
+pub(super) fn publish(output: &mut Output, subject: &[u8], reply: &[u8], headers: &[u8], body: Bytes) {
     let name = if headers.is_empty() { "PUB " } else { "HPUB " };
-    for part in [name.as_bytes(), subject, b" ", reply.as_bytes(), b" "] {
-        output.put_slice(part);
+    for part in [name.as_bytes(), subject, b" ", reply, b" "] {
+        output.put(part);
     }
     if !headers.is_empty() {
         put_number(output, headers.len());
-        output.put_u8(b' ');
+        output.put(b" ");
     }
     put_number(output, headers.len() + body.len());
-    for part in [b"\r\n", headers, body, b"\r\n"] {
-        output.put_slice(part);
+    for part in [b"\r\n", headers] {
+        output.put(part);
     }
+    output.put_body(body);
+    output.put(b"\r\n");
 }
 
 /// Appends decimal digits, without the allocation of `format!`.
-fn put_number(output: &mut BytesMut, number: usize) {
+fn put_number(output: &mut Output, number: usize) {
     if number >= 10 {
         put_number(output, number / 10);
     }
-    output.put_u8(b'0' + (number % 10) as u8);
+    output.put(&[b'0' + (number % 10) as u8]);
 }
 
-pub(super) fn subscribe(output: &mut BytesMut, subject: &str, subscription: u64) {
-    output.put_slice(format!("SUB {subject} {subscription}\r\n").as_bytes());
+pub(super) fn subscribe(output: &mut Output, subject: &str, subscription: u64) {
+    output.put(format!("SUB {subject} {subscription}\r\n").as_bytes());
 }
 
-pub(super) fn unsubscribe(output: &mut BytesMut, subscription: u64) {
-    output.put_slice(format!("UNSUB {subscription}\r\n").as_bytes());
+pub(super) fn unsubscribe(output: &mut Output, subscription: u64) {
+    output.put(format!("UNSUB {subscription}\r\n").as_bytes());
 }
 
 #[cfg(test)]
