@@ -116,6 +116,11 @@ pub(crate) trait Server {
     fn requests(&self) -> LocalBoxFuture<'_, Option<(u64, &'static str)>> {
         Box::pin(async { None })
     }
+
+    /// Returns the number of scripts that the server has run so far, if it counts them.
+    fn scripts(&self) -> LocalBoxFuture<'_, Option<u64>> {
+        Box::pin(async { None })
+    }
 }
 
 pub(crate) async fn create(broker: &Broker, queue: &str, traffic: Traffic) {

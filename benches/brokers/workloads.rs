@@ -5,6 +5,7 @@ pub(crate) mod aging;
 mod backlog;
 #[cfg(feature = "postgres")]
 pub(crate) mod batches;
+mod busy_key;
 #[cfg(feature = "kafka")]
 pub(crate) mod clients;
 mod copies;
@@ -12,6 +13,7 @@ mod cost;
 #[cfg(feature = "all")]
 mod dead_letters;
 mod drain;
+mod due_retries;
 mod features;
 pub(crate) mod idle;
 mod inbox;
@@ -109,6 +111,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "drain and publish with each feature beside a plain queue, with a logger, at 200 B and 32 kB",
         runs_on: |_| true,
         measure: |stage| Box::pin(features::measure(stage)),
+    },
+    Workload {
+        name: "due-retries",
+        summary: "Redis: 30,000 retries that are due, beside as many ready messages",
+        runs_on: |broker| broker == "redis",
+        measure: |stage| Box::pin(due_retries::measure(stage)),
     },
     Workload {
         name: "json",
@@ -244,6 +252,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "from the end of a handler, through its ack, to the next message of its key",
         runs_on: coordinates_consumers,
         measure: |stage| Box::pin(keyed::measure_latency(stage)),
+    },
+    Workload {
+        name: "busy-key",
+        summary: "Redis: scripts for each message of a single key, with `ordered_by` and on a keyed queue",
+        runs_on: |broker| broker == "redis",
+        measure: |stage| Box::pin(busy_key::measure(stage)),
     },
     Workload {
         name: "key-backlog",

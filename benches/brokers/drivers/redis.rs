@@ -63,12 +63,23 @@ impl Server for Redis {
 
     /// Includes the commands inside scripts.
     fn requests(&self) -> LocalBoxFuture<'_, Option<(u64, &'static str)>> {
-        Box::pin(async {
-            let stats: String = support::redis::run(&self.client, "INFO commandstats").await;
-            let calls = |line: &str| line.split_once(":calls=")?.1.split(',').next()?.parse::<u64>().ok();
-            let commands = stats.lines().filter(|line| !line.starts_with("cmdstat_info:"));
-            Some((commands.filter_map(calls).sum(), "commands"))
-        })
+        Box::pin(async { Some((self.calls(|command| command != "info").await, "commands")) })
+    }
+
+    fn scripts(&self) -> LocalBoxFuture<'_, Option<u64>> {
+        Box::pin(async { Some(self.calls(|command| command.starts_with("eval")).await) })
+    }
+}
+
+impl Redis {
+    /// Returns the number of calls of the commands that count.
+    async fn calls(&self, counts: fn(&str) -> bool) -> u64 {
+        let stats: String = support::redis::run(&self.client, "INFO commandstats").await;
+        let calls = |line: &str| {
+            let (command, figures) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+            figures.split(',').next()?.parse::<u64>().ok().filter(|_| counts(command))
+        };
+        stats.lines().filter_map(calls).sum()
     }
 }
 
