@@ -15,6 +15,7 @@ mod gate;
 mod isolation;
 mod rate;
 mod rates;
+mod refill;
 mod releases;
 mod rules;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use self::forwarding::Forwarding;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
 use self::rates::Rates;
+use self::refill::{Refill, Space};
 use self::releases::{Releases, Scope};
 use super::in_flight::InFlight;
 use super::progress::StallReason;
@@ -70,6 +72,7 @@ pub(super) struct Scheduler {
     /// True while the broker has only messages that wait for their keys.
     are_keys_blocking: bool,
     backlog: Backlog,
+    refill: Refill,
     releases: Releases,
     isolator: Isolator,
     /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
@@ -193,7 +196,7 @@ impl Scheduler {
         match self.rules.order {
             Order::None => self.max_receiving(now).saturating_sub(self.receiving).min(limit),
             // One worker receives for all, which keeps the order of the queue.
-            _ if self.receiving > 0 => 0,
+            _ if self.receiving > 0 || self.refill.is_paused() => 0,
             _ => self.max_receiving(now),
         }
     }
@@ -226,6 +229,10 @@ impl Scheduler {
             }
             _ => room,
         }
+    }
+
+    fn space(&self) -> Space {
+        Space::of(&self.backlog, &self.rules, self.room())
     }
 
     /// Returns true if no further message can arrive. A fixed prefetch also counts the messages that have started.
@@ -353,6 +360,7 @@ impl Scheduler {
         let mut next = self.releases.deadline();
         next = earliest(next, self.gate.deadline(now));
         next = earliest(next, self.backlog.next_due());
+        next = earliest(next, self.refill.deadline());
         next = earliest(next, self.isolator.deadline());
         if self.rules.batch_size > 1 {
             next = earliest(next, self.batch_due(now));
@@ -415,6 +423,7 @@ impl Scheduler {
             forwarding: Forwarding::default(),
             are_keys_blocking: false,
             backlog: Backlog::new(rules.per_key),
+            refill: Refill::default(),
             releases: Releases::default(),
             isolator: Isolator::default(),
             has_retried: false,
@@ -519,6 +528,9 @@ impl Scheduler {
     /// Frees the key of a message whose settlement has ended.
     pub(super) fn leave(&mut self, in_flight: &InFlight) {
         self.end_turn(in_flight);
+        if self.backlog.behind_keys() > 0 {
+            self.refill.note_progress(self.space(), in_flight.call.began);
+        }
         self.backlog.pass_key(&in_flight.place);
     }
 
@@ -547,6 +559,9 @@ impl Scheduler {
     pub(super) fn advance(&mut self, now: Instant) {
         self.backlog.wake_due(now);
         self.isolate(now);
+        if self.refill.is_paused() {
+            self.refill.review(self.space(), self.started > 0 || self.may_start(now), now);
+        }
         self.releases.review(&self.backlog, &self.rules, &self.rates, self.gate.status(now), now);
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {

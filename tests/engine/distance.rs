@@ -1,10 +1,13 @@
 //! Rates, limits and batches on a broker that is 20 ms away.
 
 use std::future::ready;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::engine::Engine;
@@ -15,11 +18,12 @@ use crate::hooked::{Hook, hooked};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+fn round_trip<A>(clock: ControlledClock) -> Hook<A> {
+    Box::new(move |_| clock.sleep(SECOND / 50))
+}
+
 /// Returns a source of 3,000 numbered messages, and its clock.
 fn far(prefetch_time: Duration) -> (Arc<dyn MessageSource>, ControlledClock) {
-    fn round_trip<A>(clock: ControlledClock) -> Hook<A> {
-        Box::new(move |_| clock.sleep(SECOND / 50))
-    }
     let clock = ControlledClock::new();
     let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
     (0..3_000).for_each(|number| queue.publish(Message::new("").with_id(format!("{number:04}"))));
@@ -93,4 +97,59 @@ async fn each_key_gets_nearly_one_message_for_each_round_trip() {
     clock.advance(SECOND * 2).await;
     let keys_per_round_trip = (consumer.stats().acked - before) / 100;
     assert!(keys_per_round_trip >= 13, "{keys_per_round_trip}");
+}
+
+#[tokio::test]
+async fn a_backlog_that_a_busy_key_has_filled_is_refilled_in_batches() {
+    for (workers, max_bytes) in [(16, usize::MAX), (1, usize::MAX), (16, 1_000_000)] {
+        let clock = ControlledClock::new();
+        let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+        let body = Bytes::from(vec![0; 1_000]);
+        (0..3_000).for_each(|_| queue.publish(body.clone()));
+        let (mut driver, fetches) = (hooked(&queue), Arc::new(AtomicU64::new(0)));
+        let (counter, timer) = (Arc::clone(&fetches), clock.clone());
+        driver.fetch = Box::new(move |_| {
+            counter.fetch_add(1, Relaxed);
+            timer.sleep(SECOND / 50)
+        });
+        driver.settle = round_trip(clock.clone());
+        let source = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+        let handler = |_: Bytes, _: Context| ready(Ok::<_, HandlerError>(()));
+        let consumer = QueueConsumer::with_codec(source, Raw, handler).ordered_by(|_| Some("busy"));
+        let _consumer = consumer.max_concurrent(workers).max_prefetch_bytes(max_bytes).start().unwrap();
+        clock.advance(SECOND * 2).await;
+        fetches.store(0, Relaxed);
+        clock.advance(SECOND * 10).await;
+        let (acked, fetches) = (queue.acked(), fetches.load(Relaxed));
+        assert!(
+            acked >= 590 && (1..=50).contains(&fetches),
+            "{acked} acks, {fetches} fetches, {workers} workers"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_key_just_behind_a_full_backlog_waits_for_at_most_two_seconds_more() {
+    // The backlog moves quickly, slowly, or once before its key is blocked.
+    for millis in [[0, 0], [500, 500], [0, 3_600_000]] {
+        let clock = ControlledClock::new();
+        let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+        (0..2_002).for_each(|number| queue.publish(Message::new("busy").with_id(number.to_string())));
+        queue.publish("other");
+        let mut driver = hooked(&queue);
+        driver.settle = round_trip(clock.clone());
+        let source = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+        let others = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&others);
+        let handler = move |body: Bytes, context: Context| {
+            counter.fetch_add(u64::from(body == "other"), Relaxed);
+            let time = Duration::from_millis(millis[usize::from(context.message().id() != "0")]);
+            context.clock().sleep(time).map(Ok::<_, HandlerError>)
+        };
+        let consumer = QueueConsumer::with_codec(source, Raw, handler).max_concurrent(2);
+        let _consumer =
+            consumer.ordered_by(|message| Some(message.body().len().to_string())).start().unwrap();
+        clock.advance(SECOND * 21 / 10).await;
+        assert_eq!(others.load(Relaxed), 1, "{millis:?}");
+    }
 }
