@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use redis::streams::StreamRangeReply;
 use windlass::dead_letters::DeadLetters;
 use windlass::redis::Redis;
-use windlass::source::{DeadLetter, Delivery, Nack};
+use windlass::source::{DeadLetter, Delivery, Nack, Prefetch};
 use windlass::{Broker, ErrorKind, Message};
 
 use crate::support::{Server, bounded, receive, until};
@@ -153,4 +154,24 @@ async fn a_slow_purge_finds_every_match() {
     let summary = letters.purge().await.unwrap();
     assert_eq!((summary.done, summary.kept), (200, 1_500), "{summary:?}");
     assert_eq!(broker.stats("orders.dlq").await.unwrap().ready, 1_500);
+}
+
+#[tokio::test]
+async fn a_fetch_moves_as_many_due_messages_as_it_has_room_for() {
+    for (max_bytes, expected) in [(usize::MAX, 500..=500), (150_000, 101..=150)] {
+        let (server, broker) = with_queue().await;
+        let messages = (0..700).map(|number| Message::new(vec![0; 1_000]).with_id(number.to_string()));
+        let delay = Duration::from_millis(1);
+        try_join_all(messages.map(|message| broker.publish_after("orders", message, delay))).await.unwrap();
+        until("all are due", async || broker.stats("orders").await.unwrap().ready == 700).await;
+        let source = broker.source("orders").await.unwrap();
+        source.set_prefetch(Prefetch::default().with_messages(500).with_bytes(max_bytes));
+
+        let batch = bounded("a batch arrives", source.receive_batch(500)).await.unwrap();
+        assert!(expected.contains(&batch.len()), "{}", batch.len());
+        assert!(
+            batch.iter().enumerate().all(|(number, delivery)| delivery.message.id() == number.to_string())
+        );
+        assert!(run::<u32>(&plain(&server).await, "ZCARD {orders}.delayed").await >= 200);
+    }
 }

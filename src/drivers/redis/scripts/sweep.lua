@@ -1,32 +1,43 @@
 -- The start of a fetch. Restores dropped entries, requeues messages whose delay or lease is over, and trims
--- the stream. `ARGV[7]` is 1 for the owner of an exclusive queue.
+-- the stream. `ARGV[4]` and `ARGV[5]` are the limits of the fetch, and `ARGV[7]` is 1 for the owner of an exclusive queue.
 if not groups[group] then return NO_STREAM end
 if ARGV[7] ~= '1' and is_claimed(stream) then return CLAIMED end
 allow_writes()
 if not trim and not is_exclusive then record_owner() end
 
+local function deliver_due(key, packed)
+  local message = cmsgpack.unpack(packed)[2]
+  if not message.attempt then
+    add(stream, message)
+  elseif key == own_delayed or group == DEFAULT_GROUP then
+    requeue(message)
+  else
+    -- A retry from the time when the default group was alone.
+    redis.call('ZADD', default_delayed, now, packed)
+    announce(signal, default_delayed, now)
+  end
+  redis.call('ZREM', key, packed)
+end
+
+-- Moves pages of due messages, until they are enough for this fetch in number or in size. Returns true if there were any.
+local function move_due(key)
+  local moved, bytes = 0, 0
+  repeat
+    local due = redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, 100)
+    -- Fails before the first copy if the user may not remove the original.
+    if #due > 0 then redis.call('ZREM', key, '') end
+    for _, packed in ipairs(due) do
+      deliver_due(key, packed)
+      moved, bytes = moved + 1, bytes + #packed
+    end
+  until #due < 100 or moved >= tonumber(ARGV[4]) or bytes >= tonumber(ARGV[5])
+  return moved > 0
+end
+
 -- A keyed queue admits its delayed messages itself, among the unread entries.
 local is_keyed = exists(limit_key)
-local had_due = false
-for _, key in ipairs(is_keyed and { own_delayed } or { delayed, own_delayed }) do
-  local due = redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, 100)
-  had_due = had_due or #due > 0
-  -- Fails before the first copy if the user may not remove the original.
-  if #due > 0 then redis.call('ZREM', key, '') end
-  for _, packed in ipairs(due) do
-    local message = cmsgpack.unpack(packed)[2]
-    if not message.attempt then
-      add(stream, message)
-    elseif key == own_delayed or group == DEFAULT_GROUP then
-      requeue(message)
-    else
-      -- A retry from the time when the default group was alone.
-      redis.call('ZADD', default_delayed, now, packed)
-      announce(signal, default_delayed, now)
-    end
-    redis.call('ZREM', key, packed)
-  end
-end
+local had_due = not is_keyed and move_due(delayed)
+had_due = move_due(own_delayed) or had_due
 
 -- Without `+pexpire`, its sender could not let the signal expire.
 if had_due and redis.call('EXISTS', delayed, own_delayed, default_delayed) == 0 then redis.pcall('DEL', signal) end
