@@ -6,6 +6,7 @@
 mod backend;
 mod browse;
 mod checks;
+mod connections;
 mod direct;
 mod driver;
 mod dropped;
@@ -25,6 +26,7 @@ mod receiver;
 mod records;
 mod retention;
 mod scripts;
+mod shared_listener;
 mod token;
 
 use std::fmt;

@@ -14,6 +14,7 @@ use super::message::GROUP_HEADER;
 use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
+use super::shared_listener::SharedReads;
 use super::{LOG, browse, retention, scripts};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Pause, Publish, PublishOnce,
@@ -43,12 +44,15 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         RedisRegistry { connection: Connection::new(&servers, "claim"), in_cluster: profile.in_cluster };
     let owners = Owners::new(registry, Arc::new(SystemClock), servers.options.lease);
     let limits = Limits::new(Connection::new(&servers, "limit"), profile.in_cluster);
-    Ok(Broker::new(RedisBackend { servers, connection, limits, publisher, profile, owners }))
+    // Large messages of publishers must not delay the consumers.
+    let reads = SharedReads::new(Connection::new(&servers, "consume"), profile.in_cluster);
+    Ok(Broker::new(RedisBackend { servers, connection, reads, limits, publisher, profile, owners }))
 }
 
 struct RedisBackend {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
+    reads: Arc<SharedReads>,
     limits: Limits,
     publisher: Publisher,
     profile: Profile,
@@ -72,8 +76,7 @@ impl RedisBackend {
 
     /// Creates the driver for a source. `dead_letters` is the queue for its dead letters, which the options may have chosen.
     fn driver(&self, queue: Queue, dead_letters: Queue, options: &SourceOptions) -> RedisDriver {
-        // Large messages of publishers must not delay the consumer.
-        let connection = Connection::new(&self.servers, "consume");
+        let connection = Arc::clone(&self.reads.commands);
         let queue = Queue { connection: Arc::clone(&connection), ..queue };
         let dead_letters = Queue { connection, ..dead_letters };
         let limits = self.servers.options.endpoint.retention;
@@ -83,8 +86,8 @@ impl RedisBackend {
             Queue { group: DEFAULT_GROUP.to_owned(), ..dead_letters.clone() },
         );
         let risks = if queue.is_owner { self.profile.watch_exclusive() } else { self.profile.watch() };
-        let (waiting, checks) = (Connection::new(&self.servers, "wait"), Checks::new(risks));
-        RedisDriver::new(queue, dead_letters, options, waiting, checks, trimmer, self.profile.in_cluster)
+        let (reads, checks) = (Arc::clone(&self.reads), Checks::new(risks));
+        RedisDriver::new(queue, dead_letters, options, reads, checks, trimmer, self.profile.in_cluster)
     }
 
     async fn open_exclusive(&self, owner: Owner<RedisRegistry>) -> Result<Arc<dyn MessageSource>> {
@@ -315,6 +318,7 @@ impl Backend for RedisBackend {
             self.owners.close().await;
             self.owners.registry().connection.close();
             self.limits.connection.close();
+            self.reads.commands.close();
             self.connection.close()
         })
     }

@@ -11,9 +11,9 @@ use super::group::Group;
 use super::message::{self, GROUP_HEADER};
 use super::queue::Queue;
 use super::receiver::Receiver;
+use super::shared_listener::SharedReads;
 use super::token::Token;
 use super::{dropped, scripts};
-use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis_client::listener::SAFETY_INTERVAL;
 use crate::drivers::redis_client::lua::milliseconds;
@@ -45,7 +45,7 @@ impl RedisDriver {
         mut queue: Queue,
         dead_letters: Queue,
         options: &SourceOptions,
-        waiting: Arc<Connection>,
+        reads: Arc<SharedReads>,
         checks: Checks,
         trimmer: Trimmer,
         in_cluster: bool,
@@ -59,7 +59,7 @@ impl RedisDriver {
         }
         // The first dead letter of an exclusive queue creates their queue.
         let group = Group::new(chosen.is_none() && !queue.is_owner && !options.discard_dead_letters);
-        let receiver = Receiver::new(queue.clone(), group, waiting);
+        let receiver = Receiver::new(queue.clone(), group, reads);
         Self { receiver, trimmer, checks, queue, dead_letters: name, chosen }
     }
 
@@ -67,7 +67,7 @@ impl RedisDriver {
     async fn settle_together(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
         steps.iter().for_each(|(token, action)| token.begin(action));
         if is_keyed(steps) {
-            return self.act(steps, false).await;
+            return self.settle_keyed(steps).await;
         }
         let are_acks =
             steps.iter().all(|(token, action)| matches!(action, Action::Remove) && !token.is_retry);
@@ -91,12 +91,23 @@ impl RedisDriver {
         Ok(results)
     }
 
+    async fn settle_keyed(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
+        let acked_lease =
+            |(token, action): &&Step| token.lease.clone().filter(|_| matches!(action, Action::Remove));
+        if let Some(leases) = steps.iter().map(acked_lease).collect()
+            && let Some(acked) = self.receiver.ack_with_fetch(leases).await
+        {
+            return Ok(acked?.into_iter().map(|is_acked| is_acked.ok_or_else(|| self.stale())).collect());
+        }
+        self.act(steps, false).await
+    }
+
     async fn ack(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
         let mut script = self.queue.short_script(&scripts::ACK, &[]);
         for (token, _) in steps {
             script.arg(&token.entry);
         }
-        let acked: Vec<bool> = self.queue.run("settle", &script).await?;
+        let acked: Vec<bool> = self.receiver.connections.queue().run("settle", &script).await?;
         let result = |index: usize| if acked.get(index) == Some(&false) { Err(self.stale()) } else { Ok(()) };
         Ok((0..steps.len()).map(result).collect())
     }
@@ -108,7 +119,7 @@ impl RedisDriver {
         for step in steps {
             written.push(self.write(&mut script, step, with_copies).await);
         }
-        let results: Vec<String> = self.queue.run("settle", &script).await?;
+        let results: Vec<String> = self.receiver.connections.queue().run("settle", &script).await?;
         if let count @ 1.. = results.iter().filter(|result| *result == "2").count() {
             dropped::report_restored(&self.queue, count as u64);
         }
@@ -287,7 +298,6 @@ impl Driver for RedisDriver {
     async fn close(&self) -> Result<()> {
         self.trimmer.close().await;
         self.receiver.close();
-        self.queue.connection.close();
         Ok(())
     }
 }

@@ -12,6 +12,7 @@ use futures::future::{try_join, try_join_all};
 use redis::cmd;
 use redis::streams::StreamInfoGroup;
 
+use super::connections::Connections;
 use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock, after, earliest};
@@ -27,13 +28,16 @@ const LONG_POLL: Duration = Duration::from_secs(1);
 /// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
 
+/// The time for which an outlook can stand in for a fetch.
+const FRESHNESS: Duration = Duration::from_millis(2);
+
 /// The name of a group, its number of pending entries, and its last delivered entry.
 type Progress = (Bytes, usize, String);
 
 /// The result of `outlook.lua`.
 pub(super) type Reported = ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
 
-/// The state of a queue at an empty fetch.
+/// The state of a queue at a fetch that has left no ready message.
 pub(super) struct Outlook {
     /// The last known entries of the stream, the retries and the signal.
     ids: [String; 3],
@@ -41,6 +45,7 @@ pub(super) struct Outlook {
     scores: [Option<String>; 2],
     /// The groups whose acks allow trimming.
     readers: Vec<Progress>,
+    taken_at: Instant,
     /// The first end of a delay, or of a lease among the retries.
     due: Option<Instant>,
     /// The first end of a lease in the stream.
@@ -55,7 +60,13 @@ impl Outlook {
     pub(super) fn new((ids, scores, readers, due, lease_end, consumers): Reported, queue: &Queue) -> Self {
         let (now, lost_connections) = (SystemClock.now(), queue.connection.lost_connections());
         let time = |left: Option<u64>| left.map(|left| after(now, Duration::from_millis(left)));
-        Self { ids, scores, readers, due: time(due), lease_end: time(lease_end), consumers, lost_connections }
+        let (due, lease_end) = (time(due), time(lease_end));
+        Self { ids, scores, readers, taken_at: now, due, lease_end, consumers, lost_connections }
+    }
+
+    /// Returns true if another fetch would most likely see the same.
+    pub(super) fn is_fresh(&self) -> bool {
+        SystemClock.now() < after(self.taken_at, FRESHNESS)
     }
 
     /// Returns the last entry of the stream that the group has received.
@@ -80,7 +91,7 @@ impl Outlook {
     }
 
     /// Waits until a fetch may find something, or has work to do. Cancel safe.
-    pub(super) async fn wait(&self, queue: &Queue, listener: &Listener) {
+    pub(super) async fn wait(&self, queue: &Queue, connections: &Connections) {
         let has_pending = AtomicBool::new(true);
         let lease_ends = async {
             sleep_until(self.lease_end).await;
@@ -99,7 +110,7 @@ impl Outlook {
                 || queue.connection.lost_connections() != self.lost_connections)
         };
         let listen = async {
-            if let Err(error) = listener.wait(&watched_keys(queue), &self.ids, has_changed).await {
+            if let Err(error) = connections.wait(&watched_keys(queue), &self.ids, has_changed).await {
                 tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries; polling instead");
                 SystemClock.sleep(POLL_INTERVAL).await;
             }

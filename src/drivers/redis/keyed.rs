@@ -1,6 +1,7 @@
 //! Creates and converts keyed queues. `scripts/keyed/state.lua` has the design.
 
 pub(super) mod browse;
+pub(super) mod handover;
 
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ const BUSY: &str = "the queue was not converted, because messages were still in 
 /// The pause while a conversion waits for the messages in flight.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, and the outlook if there
-/// are none.
-pub(super) type Fetched = (u32, bool, Bytes, Vec<Bytes>, Option<Reported>);
+/// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, the outlook if no
+/// ready message is left, and the results of the acks.
+pub(super) type Fetched = (u32, bool, Bytes, Vec<Bytes>, Option<Reported>, Vec<bool>);
 
 /// Names the further access rules of a keyed queue. A server may not say which command a script was denied.
 pub(super) fn explain(error: Error) -> Error {

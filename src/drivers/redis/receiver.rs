@@ -1,10 +1,12 @@
 //! Fetches the messages of one group, and waits for them.
 //!
-//! Each fetch is a script. Two shortcuts depend on the distance of the server:
+//! Each fetch is a script. A source with its [own connections](super::connections) has two shortcuts:
 //!
-//! - From a near one, a backlog of large entries is read [directly](direct), which takes several round trips.
+//! - From a near server, a backlog of large entries is read [directly](direct), which takes several round trips.
 //! - On a far one, a fetch waits behind a blocked `XREAD` while the queue has traffic. This long poll saves the round trip
 //!   between noticing an entry and taking it. An idle source does without, because it would run a script each second.
+//!
+//! While messages wait for their keys, a fetch also [carries the acks](keyed::handover) that free them.
 
 use std::pin::pin;
 use std::sync::{Arc, Once};
@@ -15,17 +17,18 @@ use futures::future::{Either, join, select};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use super::connections::{Connections, Own};
 use super::dropped::{self, Dropped};
 use super::group::Group;
 use super::idle::{Outlook, POLL_INTERVAL, Reported, wake_sources};
+use super::keyed::handover::{Acks, Handover};
 use super::message::{self, Entry};
 use super::queue::Queue;
+use super::shared_listener::SharedReads;
 use super::token::Token;
 use super::{LOG, direct, keyed, scripts};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::escaping;
-use crate::drivers::redis_client::connection::Connection;
-use crate::drivers::redis_client::listener::Listener;
 use crate::engine::Fetch;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -44,9 +47,8 @@ type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>, Option<Dro
 
 pub(super) struct Receiver {
     queue: Queue,
-    /// The same queue on the connection of `listener`.
-    blocking_queue: Queue,
-    listener: Listener,
+    pub(super) connections: Connections,
+    handover: Handover,
     pub(super) group: Group,
     pub(super) keys: LastKeyFacts,
     state: Mutex<State>,
@@ -58,8 +60,10 @@ pub(super) struct Receiver {
 /// The facts that one fetch leaves for the next.
 #[derive(Default)]
 struct State {
-    /// The state of the queue, if the last fetch was empty.
+    /// The state of the queue, if the last fetch has left no ready message.
     outlook: Option<Outlook>,
+    /// True if no fetch runs, and the last one has left only messages that wait for their keys.
+    awaits_acks: bool,
     /// The last entry that the group had received at the previous wait.
     last_delivered: Option<String>,
     /// Set by a wait that leaves its work to the next fetch.
@@ -74,13 +78,18 @@ struct State {
     direct_paused_until: Option<Instant>,
 }
 
+impl State {
+    fn would_find_nothing(&self) -> bool {
+        self.awaits_acks && self.outlook.as_ref().is_some_and(Outlook::is_fresh)
+    }
+}
+
 impl Receiver {
-    /// `waiting` is a connection that nothing else uses.
-    pub(super) fn new(queue: Queue, group: Group, waiting: Arc<Connection>) -> Self {
+    pub(super) fn new(queue: Queue, group: Group, reads: Arc<SharedReads>) -> Self {
         Self {
-            blocking_queue: Queue { connection: Arc::clone(&waiting), ..queue.clone() },
+            connections: Connections::new(queue.clone(), reads),
             queue,
-            listener: Listener::new(waiting),
+            handover: Handover::default(),
             group,
             keys: LastKeyFacts::default(),
             state: Mutex::default(),
@@ -93,24 +102,27 @@ impl Receiver {
         self.state.lock()
     }
 
-    fn is_far(&self) -> bool {
-        self.queue.connection.round_trip(&self.queue.stream.key).is_some_and(|time| time >= FAR)
-    }
-
     pub(super) fn set_ordered(&self, is_ordered: bool) {
         self.state().is_ordered = is_ordered;
     }
 
     pub(super) async fn fetch(&self, room: Fetch) -> Result<Deliveries> {
-        let long_poll = self.state().long_poll.take();
-        let fetched = if let Some(outlook) = long_poll
+        let (acks, long_poll) = (self.handover.take(), self.state().long_poll.take());
+        if acks.is_none() && self.state().would_find_nothing() {
+            return Ok(Vec::new());
+        }
+        self.state().awaits_acks = false;
+        let fetched = if let Some(outlook) = long_poll.filter(|_| acks.is_none())
             && let Some(time) = outlook.long_poll_time(&self.queue)
+            && let Some(own) = self.connections.own()
         {
-            self.long_poll(&outlook, time, room).await
+            self.long_poll(&own, &outlook, time, room).await
         } else {
-            self.read(&self.queue, room).await
+            self.read(&self.connections.queue(), room, acks).await
         };
-        self.state().is_busy = fetched.as_ref().is_ok_and(|messages| !messages.is_empty());
+        let has_messages = fetched.as_ref().is_ok_and(|messages| !messages.is_empty());
+        self.state().is_busy = has_messages;
+        self.connections.note_fetch(has_messages);
         match fetched {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.state().outlook = None;
@@ -120,10 +132,23 @@ impl Receiver {
         }
     }
 
-    async fn long_poll(&self, outlook: &Outlook, time: Duration, room: Fetch) -> Result<Deliveries> {
+    /// Lets the next fetch ack these deliveries of a keyed queue, if it would find nothing without that. Returns true for
+    /// each that had not ended before, or `None` if the caller must ack them itself.
+    pub(super) async fn ack_with_fetch(&self, leases: Vec<Bytes>) -> Option<Result<Vec<bool>>> {
+        let awaits_acks = self.state().awaits_acks;
+        if awaits_acks { self.handover.offer(leases).await } else { None }
+    }
+
+    async fn long_poll(
+        &self,
+        own: &Own,
+        outlook: &Outlook,
+        time: Duration,
+        room: Fetch,
+    ) -> Result<Deliveries> {
         let interrupted = pin!(self.interrupt.notified());
-        let blocked = outlook.block(&self.queue, &self.listener, time);
-        let polling = pin!(async { join(blocked, self.read(&self.blocking_queue, room)).await.1 });
+        let blocked = outlook.block(&self.queue, &own.listener, time);
+        let polling = pin!(async { join(blocked, self.read(&own.blocking_queue, room, None)).await.1 });
         match select(polling, interrupted).await {
             Either::Left((fetched, _)) => fetched,
             // The server runs the script in any case, and its messages must be requeued.
@@ -145,29 +170,32 @@ impl Receiver {
         if has_traffic && self.may_long_poll(&outlook) {
             self.state().long_poll = Some(outlook);
         } else {
-            outlook.wait(&self.queue, &self.listener).await;
+            tokio::select! {
+                biased;
+                () = self.handover.offered() => {}
+                () = outlook.wait(&self.queue, &self.connections) => {}
+            }
         }
     }
 
     fn may_long_poll(&self, outlook: &Outlook) -> bool {
         // A source that stops must requeue what its long poll takes, and only a keyed queue keeps their places.
         let could_reorder = self.state().is_ordered && self.keys.get().max_per_key.is_none();
-        self.is_far()
-            && !could_reorder
-            && !self.listener.is_blocked()
+        !could_reorder
+            && self.connections.own().is_some_and(|own| is_far(&own.queue) && !own.listener.is_blocked())
             && outlook.long_poll_time(&self.queue).is_some()
     }
 
     pub(super) fn close(&self) {
-        self.listener.close();
+        self.connections.close();
     }
 
     /// Tries the kind of queue that the last fetch has found, and then the other one.
-    async fn read(&self, queue: &Queue, room: Fetch) -> Result<Deliveries> {
+    async fn read(&self, queue: &Queue, room: Fetch, mut acks: Option<Acks>) -> Result<Deliveries> {
         let was_keyed = self.keys.get().max_per_key.is_some();
         for is_keyed in [was_keyed, !was_keyed] {
             let fetched = if is_keyed {
-                self.read_keyed(queue, room).await
+                self.read_keyed(queue, room, acks.take()).await
             } else {
                 self.read_plain(queue, room).await
             };
@@ -179,24 +207,43 @@ impl Receiver {
     }
 
     /// Returns `None` if the queue is plain.
-    async fn read_keyed(&self, queue: &Queue, room: Fetch) -> Result<Option<Deliveries>> {
+    async fn read_keyed(&self, queue: &Queue, room: Fetch, acks: Option<Acks>) -> Result<Option<Deliveries>> {
         let mut script = queue.script(&scripts::KEYED_FETCH);
         script.arg(room.max).arg(room.bytes).arg(false).arg(queue.is_owner);
-        let fetched: Option<keyed::Fetched> = queue.run("receive", &script).await.map_err(keyed::explain)?;
+        for lease in acks.iter().flat_map(|acks| &acks.leases) {
+            script.arg(&lease[..]);
+        }
+        let fetched = match queue.run::<Option<keyed::Fetched>>("receive", &script).await {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                // A refusal comes before the acks, which may still succeed alone.
+                if let Some(acks) =
+                    acks.filter(|_| matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout))
+                {
+                    acks.finish(Err(error.clone()));
+                }
+                return Err(keyed::explain(error));
+            }
+        };
         self.group.note_limit(fetched.as_ref().map(|(limit, ..)| *limit));
-        let Some((limit, has_waiting, entries, leases, outlook)) = fetched else {
+        let Some((limit, has_waiting, entries, leases, outlook, acked)) = fetched else {
             self.keys.set(KeyFacts::default());
             return Ok(None);
         };
         self.keys.set(KeyFacts::of_broker(Some(limit), has_waiting));
+        self.state().awaits_acks = has_waiting && outlook.is_some();
         self.state().outlook = outlook.map(|reported| Outlook::new(reported, queue));
+        if let Some(acks) = acks {
+            acks.finish(Ok(acked));
+        }
         let entries = self.unpack(&entries)?.into_iter().zip(leases);
         Ok(Some(entries.map(|(entry, lease)| self.deliver(entry, false, Some(lease))).collect()))
     }
 
     /// Returns `None` if the queue is keyed.
     async fn read_plain(&self, queue: &Queue, mut room: Fetch) -> Result<Option<Deliveries>> {
-        let direct_size = self.may_read_directly().then_some(direct::MIN_SIZE);
+        let direct = self.for_direct_reads();
+        let direct_size = direct.as_ref().map(|_| direct::MIN_SIZE);
         let fetched = self.run_fetch_script(queue, room, direct_size).await?;
         let Some((is_exclusive, is_quiet, new, retries, outlook, dropped)) = fetched else { return Ok(None) };
         self.state().is_quiet = is_quiet;
@@ -216,9 +263,10 @@ impl Receiver {
         if !new.is_empty()
             && room.max > 0
             && room.bytes > 0
-            && direct_size.is_some_and(|size| last_size >= size)
+            && last_size >= direct::MIN_SIZE
+            && let Some(own) = direct
         {
-            let entries = self.read_directly(room, last_size).await;
+            let entries = self.read_directly(&own.queue, room, last_size).await;
             messages.extend(entries.into_iter().map(|entry| self.deliver(entry, false, None)));
         }
 
@@ -248,17 +296,20 @@ impl Receiver {
         queue.run("receive", queue.script(&scripts::FETCH).arg(arguments)).await
     }
 
-    /// Returns false after an empty fetch, so that a lone message waits for no further round trip.
-    fn may_read_directly(&self) -> bool {
+    /// Returns the connections for direct reads. On a shared one, another source would end the `WATCH`.
+    ///
+    /// Returns `None` after an empty fetch, so that a lone message waits for no further round trip.
+    fn for_direct_reads(&self) -> Option<Arc<Own>> {
         let State { is_busy, direct_paused_until, .. } = *self.state();
-        is_busy && direct_paused_until.is_none_or(|end| end <= SystemClock.now()) && !self.is_far()
+        let is_allowed = is_busy && direct_paused_until.is_none_or(|end| end <= SystemClock.now());
+        self.connections.own().filter(|own| is_allowed && !is_far(&own.queue))
     }
 
-    async fn read_directly(&self, room: Fetch, size: usize) -> Vec<Entry> {
+    async fn read_directly(&self, queue: &Queue, room: Fetch, size: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
         // If this fetch is slow, the engine starts another. That one must use scripts, or it would reset our `WATCH`.
         self.state().direct_paused_until = Some(after(SystemClock.now(), DIRECT_PAUSE));
-        match direct::read(&self.queue, room, size, &mut entries).await {
+        match direct::read(queue, room, size, &mut entries).await {
             Ok(()) => self.state().direct_paused_until = None,
             // The permissions for this are optional, and the next script reports any other fault that lasts.
             Err(error) => tracing::debug!(
@@ -291,4 +342,8 @@ impl Receiver {
         let message = message::read(&entry, fields, body, name).with_returns(0);
         (message.clone(), Arc::new(Token::new(entry, is_retry, lease, message)))
     }
+}
+
+fn is_far(queue: &Queue) -> bool {
+    queue.connection.round_trip(&queue.stream.key).is_some_and(|time| time >= FAR)
 }

@@ -168,6 +168,14 @@ impl Connection {
         Arc::new(Self { servers: Arc::clone(servers), purpose, first, routes: Mutex::default() })
     }
 
+    /// Returns a further connection, which starts at the present server of a key.
+    #[cfg(feature = "redis")]
+    pub(crate) fn sibling(&self, key: &str, purpose: &'static str) -> Arc<Self> {
+        let host = self.routed_link(key).map(|link| link.session.host.clone());
+        let first = node(&self.servers, host, purpose);
+        Arc::new(Self { servers: Arc::clone(&self.servers), purpose, first, routes: Mutex::default() })
+    }
+
     fn routes(&self) -> MutexGuard<'_, Routes> {
         self.routes.lock()
     }
@@ -197,13 +205,13 @@ impl Connection {
     }
 
     /// Returns true if the server of a key is connected, and is known to run commands.
-    pub(super) fn is_ready(&self, key: &str) -> bool {
+    pub(crate) fn is_ready(&self, key: &str) -> bool {
         let link = self.routes().by_slot.get(&Slot::for_key(key)).unwrap_or(&self.first).current();
         link.is_some_and(|link| link.has_run_a_command())
     }
 
     /// Like [`link`](Self::link), but fails while the server of the key cannot run commands.
-    pub(super) async fn ready_link(&self, key: &str) -> Result<Arc<Link>> {
+    pub(crate) async fn ready_link(&self, key: &str) -> Result<Arc<Link>> {
         if !self.is_ready(key) {
             Box::pin(self.probe(key)).await?;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::{Mutex, MutexGuard};
-use redis::{Value, cmd};
+use redis::{FromRedisValue, Value, cmd};
 
 use super::connection::Connection;
 use super::lua::milliseconds;
@@ -63,35 +63,38 @@ impl Listener {
     pub(crate) fn read(&self, keys: &[String], ids: &[String], block: Duration) -> Read {
         let latest = self.latest().take();
         let read = latest.filter(is_pending).unwrap_or_else(|| {
-            let (connection, key) = (Arc::clone(&self.connection), keys.first().cloned().unwrap_or_default());
-            let mut command = cmd("XREAD");
-            command
-                .arg("COUNT")
-                .arg(1)
-                .arg("BLOCK")
-                .arg(milliseconds(block))
-                .arg("STREAMS")
-                .arg(keys)
-                .arg(ids);
-            let read = async move {
-                let link = connection.link(&key).await?;
-                let request = Request { limit: block + LIMIT, ..Request::new("wait", &command) };
-                // An old primary would keep the read blocked while entries arrive at the new one.
-                let replaced = link.replaced.clone();
-                let reply = replaced.run_until_cancelled(connection.send(link, &key, request)).await;
-                Ok(reply.transpose()? != Some(Value::Nil))
-            };
+            let (connection, keys, ids) = (Arc::clone(&self.connection), keys.to_vec(), ids.to_vec());
+            let read =
+                async move { Ok(read_blocking(&connection, &keys, &ids, block).await? != Some(Value::Nil)) };
             read.boxed().shared()
         });
         *self.latest() = Some(read.clone());
         read
     }
 
+    #[cfg(feature = "bullmq")]
     pub(crate) fn close(&self) {
         self.connection.close();
         // It keeps its socket open.
         let _read = self.latest().take();
     }
+}
+
+/// Returns the reply of an `XREAD` for the next entry of each stream, or `None` if another server may have taken over.
+pub(crate) async fn read_blocking<T: FromRedisValue>(
+    connection: &Connection,
+    keys: &[String],
+    ids: &[String],
+    block: Duration,
+) -> Result<Option<T>> {
+    let mut command = cmd("XREAD");
+    command.arg("COUNT").arg(1).arg("BLOCK").arg(milliseconds(block)).arg("STREAMS").arg(keys).arg(ids);
+    let request = Request { limit: block + LIMIT, ..Request::new("wait", &command) };
+    let key = keys.first().map_or("", String::as_str);
+    let link = connection.link(key).await?;
+    // An old primary would keep the read blocked while entries arrive at the new one.
+    let replaced = link.replaced.clone();
+    replaced.run_until_cancelled(connection.send(link, key, request)).await.transpose()
 }
 
 fn is_pending(read: &Read) -> bool {

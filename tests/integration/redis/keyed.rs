@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::OnceCell;
-use windlass::{Broker, ErrorKind};
+use futures::TryStreamExt;
+use tokio::sync::{OnceCell, mpsc};
+use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
 use crate::support::redis::{run, start, url};
-use crate::support::{Server, receive};
+use crate::support::{Direction, Proxy, Server, bounded, receive, until};
+use crate::traffic::{calls, start_waiting};
 use crate::{after, group};
 
 async fn connect() -> Broker {
@@ -105,4 +107,81 @@ async fn a_source_restores_the_limit_after_the_server_has_lost_its_data() {
     run::<()>(&redis, "XADD orders * body x id a1 windlass-key a").await;
     trial.publish(&["a2"]).await;
     trial.drain(&["a1", "a2"]).await;
+}
+
+#[tokio::test]
+async fn a_busy_key_needs_about_one_script_for_each_message() {
+    const COUNT: u64 = 300;
+    let (_server, redis, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let messages = (0..COUNT).map(|number| Message::new(number.to_string()).with_key("busy"));
+    broker.publish_all("orders", messages).try_collect::<()>().await.unwrap();
+    let (handled, mut numbers) = mpsc::unbounded_channel();
+    let handle = move |number: u64, _: Context| {
+        handled.send(number).unwrap();
+        std::future::ready(Ok::<_, HandlerError>(()))
+    };
+    let source = broker.source("orders").await.unwrap();
+    let consumer = QueueConsumer::new(source, handle).max_concurrent(4).start().unwrap();
+    for number in 0..COUNT {
+        assert_eq!(bounded("the next message", numbers.recv()).await, Some(number));
+    }
+    assert_eq!(consumer.stop().await.stats.acked, COUNT);
+    // On a busy machine, some acks do not wait for their fetch.
+    let scripts = calls(&redis, "eval").await;
+    assert!(scripts < COUNT * 3 / 2, "{scripts}");
+    assert_eq!(run::<u32>(&redis, "XLEN orders").await, 0);
+}
+
+#[tokio::test]
+async fn an_ack_that_a_waiting_fetch_carries_is_stale_without_its_lease() {
+    let (server, redis, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2"]).await;
+    let first = receive(&trial.source).await;
+    let receiving = start_waiting(&server, &trial.source).await;
+    run::<()>(&redis, "DEL {orders}.keyed.leases").await;
+    assert_eq!(trial.source.ack(first.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
+    assert_eq!(run::<u32>(&redis, "XLEN orders").await, 2);
+    receiving.abort();
+}
+
+#[tokio::test]
+async fn a_lost_reply_to_an_ack_with_its_fetch_loses_and_reorders_nothing() {
+    let (server, redis, direct) = after(&[]).await;
+    direct.create_keyed_queue("orders", 1).await.unwrap();
+    let proxy = Proxy::start(server.port());
+    let broker = windlass::open(&format!("redis://127.0.0.1:{}", proxy.port())).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2", "a3"]).await;
+    let first = receive(&trial.source).await;
+    let receiving = start_waiting(&server, &trial.source).await;
+
+    proxy.stall(Direction::ToClient, true);
+    let lose_reply = async {
+        until("the ack has run", async || run::<u32>(&redis, "XLEN orders").await == 2).await;
+        run::<()>(&redis, "ZUNIONSTORE {orders}.keyed.leases 1 {orders}.keyed.leases WEIGHTS 0").await;
+        proxy.cut().await;
+        proxy.stall(Direction::ToClient, false);
+    };
+    let (acked, ()) = tokio::join!(trial.source.ack(first.receipt), lose_reply);
+    assert_eq!(acked.unwrap_err().kind(), ErrorKind::Disconnected, "the outcome is unknown");
+    let second = receiving.await.unwrap();
+    assert_eq!(second.message.id(), "a2");
+    trial.ack(second.receipt).await;
+    trial.drain(&["a3"]).await;
+}
+
+#[tokio::test]
+async fn an_ack_succeeds_although_the_fetch_that_carries_it_is_refused() {
+    let (server, redis, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2"]).await;
+    let first = receive(&trial.source).await;
+    start_waiting(&server, &trial.source).await.abort();
+    run::<()>(&redis, "ACL SETUSER default -zrangebyscore").await;
+    trial.ack(first.receipt).await;
+    assert_eq!(run::<u32>(&redis, "XLEN orders").await, 1);
 }

@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 use windlass::source::{Delivery, Prefetch};
 use windlass::{Broker, MessageSource};
 
+use crate::connections::make_busy;
 use crate::support::{Direction, Proxy, Server, until};
 use crate::traffic::{assert_cheap, start_waiting};
 use crate::{ack_next, counts, group, plain, run, with_queue};
@@ -23,7 +24,9 @@ impl FarSource {
         let (server, near) = with_queue().await;
         let proxy = Proxy::at_distance(server.port(), Duration::from_millis(20));
         let far = windlass::open(&format!("redis://127.0.0.1:{}", proxy.port())).await.unwrap();
-        Self { server, near, proxy, source: far.source("orders").await.unwrap() }
+        let source = far.source("orders").await.unwrap();
+        make_busy(&server, &near, &source).await;
+        Self { server, near, proxy, source }
     }
 
     /// Handles one message, and starts to wait for the next.
@@ -57,6 +60,8 @@ async fn a_message_arrives_without_a_further_round_trip() {
 async fn an_ordered_source_leaves_no_fetch_on_the_server() {
     let far = FarSource::open().await;
     far.source.set_prefetch(Prefetch::default().with_ordered(true));
+    // Ends a long poll from before that.
+    far.source.release().await.unwrap();
     assert!(!far.needs_no_request().await);
 }
 

@@ -5,6 +5,7 @@
 mod broker;
 mod cluster;
 mod conformance;
+mod connections;
 mod copies;
 mod deleted_consumers;
 mod exclusive;

@@ -62,7 +62,7 @@ pub(crate) async fn assert_looks_after_a_lost_connection(server: &Server, source
     run::<()>(&redis, "CONFIG SET maxmemory 100mb").await;
     run::<()>(&redis, "CONFIG SET maxmemory-policy allkeys-lru").await;
     let clients: String = run(&redis, "CLIENT LIST").await;
-    for client in clients.lines().filter(|client| !client.contains("cmd=xread ")) {
+    for client in clients.lines().filter(|client| !client.contains("flags=b ")) {
         let id = client.split([' ', '=']).nth(1).unwrap();
         run::<()>(&redis, &format!("CLIENT KILL ID {id}")).await;
     }

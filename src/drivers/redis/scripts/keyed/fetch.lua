@@ -1,5 +1,5 @@
--- Leases up to `ARGV[4]` messages of a keyed queue, until they have `ARGV[5]` bytes. Returns the fields of `Fetched` in
--- `keyed.rs`, or nil for a plain queue.
+-- Leases up to `ARGV[4]` messages of a keyed queue, until they have `ARGV[5]` bytes. First acks the members of `leases`
+-- from `ARGV[8]` on. Returns the fields of `Fetched` in `keyed.rs`, or nil for a plain queue.
 if not limit then return end
 if group ~= DEFAULT_GROUP then return KEYED end
 check_permissions()
@@ -17,6 +17,10 @@ local function is_with_another(ticket)
   local pending = redis.call('XPENDING', key, group, id, id, 1)[1]
   return pending and pending[2] ~= HOLDER
 end
+
+-- After the steps that can fail, because an error would hide the results.
+local acked = {}
+for i = 8, #ARGV do acked[i - 7] = ack(ARGV[i]) end
 
 local is_closing = exists(closing)
 local entries, members, leased, taken, budget = {}, {}, {}, {}, tonumber(ARGV[5])
@@ -42,14 +46,16 @@ if #taken > 0 then redis.call('ZREM', ready, unpack(taken)) end
 local has_ready = exists(ready)
 has_news = has_news and has_ready
 finish()
-if refusal and #entries == 0 then return refusal end
+if refusal and #entries + #acked == 0 then return refusal end
 
 local function wait_for(key)
   local score = first_score(key)
   return score and math.max(0, math.ceil((score - micros) / 1000)) or false
 end
 
-local idle = #entries == 0 and outlook(lanes()[2])
+-- Behind busy keys, the outlook saves the empty fetch that would follow each message.
+local has_waiting = exists(line)
+local idle = (#entries == 0 or has_waiting and not (has_ready or has_unread)) and outlook(lanes()[2])
 if idle then
   -- A signal can get lost, so a source looks again each second while another one can free a key.
   local due = sooner(wait_for(timers), exists(leases) and math.min(wait_for(leases), 1000))
@@ -57,4 +63,4 @@ if idle then
   idle[4] = sooner(idle[4], due)
   idle[5] = has_others and 1000
 end
-return { limit, exists(line), cmsgpack.pack(entries), members, idle }
+return { limit, has_waiting, cmsgpack.pack(entries), members, idle, acked }

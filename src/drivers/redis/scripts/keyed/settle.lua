@@ -13,12 +13,8 @@ end
 
 local function settle(action, member, delay, changes)
   if action == 'extend' then return redis.call('ZADD', leases, 'XX', 'CH', score_after(lease), member) end
+  if action == 'remove' then return ack(member) end
   local ticket = ticket_of(member)
-  if action == 'remove' then
-    if redis.call('ZREM', leases, member) == 0 then return 0 end
-    retire(ticket, true)
-    return 1
-  end
   if not redis.call('ZADD', leases, 'XX', 'INCR', 0, member) then return 0 end
   local tag, place, _, id = parts_of(ticket)
   local message = changes ~= '' and changed(ticket, changes)

@@ -49,6 +49,13 @@ local function retire(ticket, had_turn)
   end
 end
 
+-- Acks the delivery with this member of `leases`. Returns 0 if it had ended before.
+local function ack(member)
+  if redis.call('ZREM', leases, member) == 0 then return 0 end
+  retire(ticket_of(member), true)
+  return 1
+end
+
 -- Makes the tickets ready whose lease or delay is over. They keep their turn.
 local function reclaim()
   for _, member in ipairs(redis.call('ZRANGEBYSCORE', leases, '-inf', micros, 'LIMIT', 0, 1000)) do
