@@ -74,7 +74,9 @@ impl SharedReads {
     /// Learns from a failed read. A proxy can hide a cluster, and has its own text for refusing keys of several servers.
     fn note(&self, error: &Error) {
         let is_about_keys = |reply: &Reply| reply.has(&["CROSSSLOT", "ERR"]) && !reply.is_denial();
-        if error.kind() == ErrorKind::Refused && Reply::of(error).is_some_and(is_about_keys) {
+        if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Refused)
+            && Reply::of(error).is_some_and(is_about_keys)
+        {
             self.needs_one_slot.store(true, Ordering::Relaxed);
         }
     }

@@ -118,7 +118,7 @@ async fn a_source_that_closes_or_leaves_a_backlog_holds_up_no_other() {
     for _ in 0..200 {
         run::<()>(&redis, "XADD slow * body lamp").await;
     }
-    bounded("the first message", slow.receiving).await.unwrap().unwrap();
+    let _unsettled = bounded("the first message", slow.receiving).await.unwrap().unwrap();
     let good = good.check(&redis, "good").await;
     assert!(calls(&redis, "xread:").await < reads + 50, "the read has followed the backlog");
 
