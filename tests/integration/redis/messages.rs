@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
 use redis::streams::StreamRangeReply;
 use windlass::dead_letters::DeadLetters;
 use windlass::redis::Redis;
@@ -160,9 +159,10 @@ async fn a_slow_purge_finds_every_match() {
 async fn a_fetch_moves_as_many_due_messages_as_it_has_room_for() {
     for (max_bytes, expected) in [(usize::MAX, 500..=500), (150_000, 101..=150)] {
         let (server, broker) = with_queue().await;
-        let messages = (0..700).map(|number| Message::new(vec![0; 1_000]).with_id(number.to_string()));
-        let delay = Duration::from_millis(1);
-        try_join_all(messages.map(|message| broker.publish_after("orders", message, delay))).await.unwrap();
+        for number in 0..700 {
+            let message = Message::new(vec![0; 1_000]).with_id(number.to_string());
+            broker.publish_after("orders", message, Duration::from_millis(1)).await.unwrap();
+        }
         until("all are due", async || broker.stats("orders").await.unwrap().ready == 700).await;
         let source = broker.source("orders").await.unwrap();
         source.set_prefetch(Prefetch::default().with_messages(500).with_bytes(max_bytes));
