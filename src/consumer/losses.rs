@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use super::control::Control;
+use super::control::{Control, Reach};
 use super::running::LostMessage;
 use super::span::LOG;
 use crate::error::Escaped;
@@ -16,7 +16,8 @@ pub(super) async fn run(control: Arc<Control>) {
     loop {
         // A renewal concerns no other task.
         poll_fn(|context| {
-            control.update_unless(|state, _| state.keeper.poll_losses(context), Poll::is_pending)
+            let reach = |loss: &Poll<()>| if loss.is_ready() { Reach::All } else { Reach::Nobody };
+            control.update_within(|state, _| state.keeper.poll_losses(context), reach).0
         })
         .await;
         for LostMessage { message, call, since, loss } in

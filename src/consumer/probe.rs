@@ -12,7 +12,7 @@ use super::callee::{Callee, Failures, Results};
 use super::control::Control;
 use super::in_flight::{Batch, Place};
 use super::scheduler::Mode;
-use crate::handler::Context;
+use crate::handler::{Context, HandlerError};
 use crate::message::Message;
 
 thread_local! {
@@ -76,10 +76,10 @@ impl Callee for Probed {
         &'a self,
         contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
-    ) -> BoxFuture<'a, Results> {
+    ) -> BoxFuture<'a, Result<Results, HandlerError>> {
         Box::pin(async move {
             let copies = contexts.to_vec();
-            let mut results = Results::None;
+            let mut results = Ok(Results::None);
             let call = Box::pin(async { results = self.handler.call(contexts, failures).await });
             self.probe.call(&self.queue, &copies, call).await;
             results
