@@ -140,8 +140,9 @@ async fn large_requeued_messages_reach_an_ordered_source_in_order() {
     };
     let (stopped, mut in_flight) = (open().await, Vec::new());
     for _ in 0..6 {
-        in_flight.push(receive(&stopped).await);
+        in_flight.push(receive(&stopped).await.receipt);
     }
+    stopped.release_with(in_flight).await.unwrap();
     stopped.close().await.unwrap();
     let restarted = open().await;
     for number in 0..6 {
