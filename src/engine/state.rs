@@ -174,6 +174,15 @@ impl<T> State<T> {
         twice <= self.reserve() && twice <= self.capacity()
     }
 
+    /// Returns true if messages that wait for their keys leave no room for the reserve, and nobody needs a message yet. A
+    /// fetch would then get only the few places that the latest acks have freed.
+    fn is_nearly_full(&self) -> bool {
+        self.budget.limits.ordered
+            && self.receivers.count == 0
+            && self.capacity() < self.reserve()
+            && !self.runs_low()
+    }
+
     /// Returns the number of messages that can be fetched now.
     ///
     /// The goal is one message for each that a receiver waits for, and a reserve that lasts until the next fetch returns.
@@ -225,7 +234,7 @@ impl<T> State<T> {
     /// Returns the plan that follows `last`, with the limits for the driver. `None` if there is nothing to do.
     pub(super) fn plan(&mut self, last: Option<Plan>, now: Instant) -> Option<(Plan, Prefetch)> {
         self.pace.measure_if_outdated(now);
-        let max = self.fetch_size.limit(self.room());
+        let max = if self.is_nearly_full() { 0 } else { self.fetch_size.limit(self.room()) };
         let window = (max + self.unsettled()).max(1);
         let plan = match (&self.phase, last) {
             (Phase::Closing { .. }, _) | (Phase::Released, Some(Plan::StopDeliveries)) => return None,
