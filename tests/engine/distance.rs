@@ -89,7 +89,7 @@ async fn each_key_gets_nearly_one_message_for_each_round_trip() {
         context.clock().sleep(Duration::from_micros(number * 7_919 % 1_000)).await;
         anyhow::Ok(())
     };
-    let key = |message: &Message| Some(message.id().parse::<u32>().unwrap() % 16);
+    let key = |message: &Message| Some((message.id().parse::<u32>().unwrap() % 16).to_string());
     let consumer =
         QueueConsumer::with_codec(source, Raw, handler).max_concurrent(16).ordered_by(key).start().unwrap();
     clock.advance(SECOND).await;
