@@ -39,8 +39,8 @@ impl BatchSize {
     }
 }
 
-/// The number of lanes for acks.
-const ACK_LANES: usize = 4;
+/// The number of lanes for acks. With 8, about seven in eight acks leave at once.
+const ACK_LANES: usize = 8;
 
 /// The shortest call that shows a distant broker. A near one gains more from larger batches than from overlapping ones.
 const DISTANT: Duration = Duration::from_millis(2);
@@ -86,8 +86,8 @@ pub(super) struct Batches<T, P> {
     /// The lane for the next ack. It changes only in [`next`](Self::next), so the acks of one call share a lane.
     acks: Lane,
     round_trips: RoundTrips,
-    /// True if messages wait for the ack of the last one with their key.
-    pub(super) are_acks_awaited: bool,
+    /// True if messages wait for the ack of the last one with their key, and further requests cost only time.
+    pub(super) may_overlap: bool,
     settling: usize,
 }
 
@@ -126,7 +126,7 @@ impl<T, P> Batches<T, P> {
             lanes: std::array::from_fn(line),
             acks: Lane(0),
             round_trips: RoundTrips::default(),
-            are_acks_awaited: false,
+            may_overlap: false,
             settling: 0,
         }
     }
@@ -159,7 +159,7 @@ impl<T, P> Batches<T, P> {
         let line = &mut self.lanes[lane.0];
         if let Progress::Sent { actions, settlements } = line.progress {
             self.settling -= settlements;
-            if self.are_acks_awaited && lane != Lane::OTHERS {
+            if self.may_overlap && lane != Lane::OTHERS {
                 self.round_trips.add(took);
             }
             // Some drivers give up after half of the limit.
@@ -187,7 +187,7 @@ impl<T, P> Batches<T, P> {
             line.waiting.0.extend(actions.drain(size..));
             line.waiting.1.extend(values.drain(size..));
         }
-        if lane == self.acks && self.are_acks_awaited && self.round_trips.are_distant() {
+        if lane == self.acks && self.may_overlap && self.round_trips.are_distant() {
             self.acks = Lane((lane.0 + 1) % ACK_LANES);
         }
         true
@@ -234,9 +234,9 @@ mod tests {
         assert_eq!((batches.settling(), batches.is_idle()), (0, true));
     }
 
-    /// Returns the lanes that 6 single acks start, after calls that took this many milliseconds.
-    fn started_lanes(are_acks_awaited: bool, calls: &[u64]) -> usize {
-        let mut batches = Batches { are_acks_awaited, ..Batches::new() };
+    /// Returns the lanes that 10 single acks start, after calls that took this many milliseconds.
+    fn started_lanes(may_overlap: bool, calls: &[u64]) -> usize {
+        let mut batches = Batches { may_overlap, ..Batches::new() };
         for millis in calls {
             let lane = batches.push((), Action::Remove, ()).unwrap();
             next_size(&mut batches, lane, Duration::ZERO);
@@ -246,12 +246,12 @@ mod tests {
             let lane = batches.push((), Action::Remove, ());
             lane.is_some_and(|lane| next_size(&mut batches, lane, Duration::ZERO).is_some())
         };
-        (0..6).filter(start).count()
+        (0..10).filter(start).count()
     }
 
     #[test]
     fn batches_of_acks_overlap_only_if_keys_wait_for_a_distant_broker_that_keeps_up() {
-        assert_eq!(started_lanes(true, &[20, 25]), 4);
+        assert_eq!(started_lanes(true, &[20, 25]), 8);
         assert_eq!(started_lanes(false, &[20, 25]), 1);
         for calls in [&[][..], &[1, 1], &[20, 40]] {
             assert_eq!(started_lanes(true, calls), 1, "{calls:?}");

@@ -58,7 +58,7 @@ pub trait Driver: Send + Sync + 'static {
     /// each action fails. While a lease holds, the engine repeats an ack or a retry that got no reply. It requeues any other
     /// message whose settlement has failed, except as [`Action::Retry`] and [`Action::DeadLetter`] describe.
     ///
-    /// The engine runs several calls at once: up to four for acks, and one for all other actions. So an ack never waits for
+    /// The engine runs several calls at once: up to eight for acks, and one for all other actions. So an ack never waits for
     /// a slow retry, and a lease is never renewed after its message was retried.
     fn settle(&self, batch: &[(Self::Token, Action)])
     -> impl Future<Output = Result<Vec<Result<()>>>> + Send;

@@ -56,6 +56,8 @@ pub struct SourceFacts {
     /// True if the queue has a single active consumer, and so promises an order.
     pub(crate) has_single_consumer: bool,
     pub(crate) retry_limits: RetryLimits,
+    /// True if each request is billed or has a quota, so that full batches matter more than quick acks.
+    pub(crate) has_costly_requests: bool,
 }
 
 impl SourceFacts {
@@ -77,6 +79,7 @@ impl SourceFacts {
             is_subscriber: false,
             has_single_consumer: false,
             retry_limits: RetryLimits::NONE,
+            has_costly_requests: false,
         }
     }
 }

@@ -144,7 +144,8 @@ impl<D: Driver> Shared<D> {
     /// Brings the watched state up to date. Call this after each fetch, look and sweep, and after new limits.
     pub(super) fn publish(&self, state: &mut State<D::Token>) {
         let (facts, lease) = (self.driver.facts(), self.lease.get());
-        state.batches.are_acks_awaited = state.budget.limits.ordered || facts.keys.max_per_key.is_some();
+        let has_keys = state.budget.limits.ordered || facts.keys.max_per_key.is_some();
+        state.batches.may_overlap = has_keys && !facts.has_costly_requests;
         self.watched.send_if_modified(|watched| {
             let before = (watched.capabilities.lease, watched.are_keys_blocking);
             watched.capabilities.lease = lease;

@@ -78,6 +78,7 @@ impl Driver for SqsDriver {
         };
         SourceFacts {
             retry_limits: RetryLimits { max_receives, retention: settings.retention, ..RetryLimits::NONE },
+            has_costly_requests: true,
             // A larger reply of a FIFO queue could have several messages of one group.
             largest_fetch: if is_fifo && !is_sorted { 1 } else { BATCH },
             concurrent_fetches: if is_sorted { 1 } else { RECEIVES },
