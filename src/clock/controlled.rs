@@ -20,6 +20,9 @@ use super::tasks::Tasks;
 use super::{Clock, Sleep, TEST_LIMIT, after, real_time, until};
 use crate::error::Result;
 
+/// The number of different jitters. Messages with the same one are due together, and a stop costs more than their calls.
+const JITTER_SEEDS: u32 = 16;
+
 /// A clock for tests. It moves only when the test calls [`advance`](Self::advance). Clones share the time.
 ///
 /// It works on any tokio runtime, and waits for the tasks of windlass before it moves. For tasks that you spawn, it
@@ -312,7 +315,7 @@ impl Clock for ControlledClock {
     }
 
     fn next_jitter_seed(&self) -> Option<u32> {
-        Some(self.0.next_jitter_seed.fetch_add(1, SeqCst))
+        Some(self.0.next_jitter_seed.fetch_add(1, SeqCst) % JITTER_SEEDS)
     }
 
     fn controlled(&self) -> Option<&Self> {

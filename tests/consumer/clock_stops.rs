@@ -159,3 +159,24 @@ async fn a_spawned_task_gets_its_turns_even_if_it_never_uses_the_clock() {
     bench.clock.advance(secs(1)).await;
     assert_eq!(*seen.lock().unwrap(), [0, 1, 2, 3, 4]);
 }
+
+#[tokio::test]
+async fn many_failing_messages_need_no_more_stops_than_a_few() {
+    let stops = async |messages: usize| {
+        let clock = ControlledClock::new();
+        let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
+        (0..messages).for_each(|_| orders.publish("7"));
+        let calls = Arc::new(Mutex::new(BTreeSet::new()));
+        let times = Arc::clone(&calls);
+        let fail = move |number: u32, context: Context| {
+            times.lock().unwrap().insert(context.clock().now());
+            always_fail(number, context)
+        };
+        let _consumer = QueueConsumer::new(orders.source(), fail).start().unwrap();
+        clock.advance(secs(10)).await;
+        calls.lock().unwrap().len()
+    };
+    let few = stops(16).await;
+    assert!(few > 16, "the retries have no jitter");
+    assert_eq!(stops(100).await, few);
+}
