@@ -220,7 +220,8 @@ impl<D: Driver> Shared<D> {
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
             state.fetch_size.was_fast(max);
         }
-        state.pace.feed(now);
+        let is_short = state.receivers.count > 0 && messages.len() >= max;
+        state.pace.feed(now, is_short);
         for (mut message, token) in messages {
             let has_headers = !message.headers().is_empty();
             if has_headers {

@@ -66,13 +66,15 @@ impl Pace {
         self.starved_since.get_or_insert(now);
     }
 
-    /// Ends a wait for messages. Leaves a wait of up to [`LONGEST_LAG`] out of the measured pace.
-    pub(super) fn feed(&mut self, now: Instant) {
-        if let Some(lag) = self.lag(now) {
-            self.measured_at += lag;
-            if self.received > 0 {
-                self.measure(now);
-            }
+    /// Notes a fetch with messages. Ends a wait for them, and leaves up to [`LONGEST_LAG`] of it out of the measured pace.
+    ///
+    /// `is_short` is true if a receiver has waited, and the broker had all that was asked for. The pace is then measured at
+    /// once, so that it grows with each round trip, also while other messages are in flight.
+    pub(super) fn feed(&mut self, now: Instant, is_short: bool) {
+        let lag = self.lag(now);
+        self.measured_at += lag.unwrap_or_default();
+        if self.received > 0 && (lag.is_some() || is_short) {
+            self.measure(now);
         }
         self.starved_since = None;
     }
@@ -160,7 +162,7 @@ mod tests {
             let mut pace = Pace::new(SECOND / 10, start);
             pace.count_received();
             pace.starve(start);
-            pace.feed(start + wait);
+            pace.feed(start + wait, false);
             pace.measure_if_outdated(start + wait);
             assert_eq!(pace.ahead(), ahead);
         }
