@@ -72,6 +72,7 @@ async fn jobs_that_fail_within_a_millisecond_keep_their_order() {
     try_join_all(receipts.into_iter().map(|receipt| source.nack(receipt, Nack::dead_letter("test"))))
         .await
         .unwrap();
+    source.close().await.unwrap(); // or it would prefetch the redriven jobs
     assert_eq!(DeadLetters::new(&shop.broker, "burst").redrive().await.unwrap().done, 12);
     let list =
         "return (await (await open('burst')).getJobs(['waiting'], 0, -1, true)).map((job) => job.data);";
