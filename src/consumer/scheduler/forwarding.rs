@@ -1,6 +1,6 @@
 //! Counts the calls whose handler has returned a `Forward`, and that only wait for the broker. They need no worker.
 
-use super::Rules;
+use super::rules::Rules;
 
 /// The largest number of these calls. At a round trip of 20 ms, it allows 12,800 messages a second.
 const MAX_CALLS: usize = 256;
