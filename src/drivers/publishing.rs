@@ -4,9 +4,9 @@
 pub(crate) mod batcher;
 #[cfg(any(feature = "nats", feature = "sqs"))]
 pub(crate) mod deduplication;
-#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres"))]
+#[cfg(any(feature = "_socket", feature = "kafka"))]
 pub(crate) mod gate;
-#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres"))]
+#[cfg(any(feature = "_socket", feature = "kafka"))]
 pub(crate) mod line;
 #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 mod outage;

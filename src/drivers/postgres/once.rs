@@ -1,12 +1,12 @@
-//! Publishes a message with its key, in a separate transaction.
+//! Publishes messages with their deduplication keys, in batches.
 //!
-//! Publishers and sources delete expired keys in separate transactions, too.
+//! A batch keeps its keys locked until its commit, so it never waits for a lock: two could deadlock. It fails instead, and is
+//! split until only the message with the locked key is left. Publishers and sources delete expired keys in separate transactions.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
@@ -17,16 +17,17 @@ use super::queues::is_missing;
 use super::server::Server;
 use super::session::{Profile, Session};
 use crate::backoff::Backoff;
-use crate::broker::{PublishOnce, Published};
+use crate::broker::{Once, PublishOnce, Published};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::publishing::gate::{Gate, OnOutage, Route};
-use crate::drivers::publishing::outcome::after_sending;
+use crate::drivers::publishing::batcher::{Batcher, Item, Limits, Outlet};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "publish once";
 
-/// Takes one message. The transactions of two batches could deadlock, because each keeps its keys locked.
-const PUBLISH: &str = "SELECT windlass.publish_once($1, $2, $3, $4, $5, $6, $7)";
+/// Returns true for each message that is new, in their order.
+const PUBLISH: &str = "
+SELECT windlass.publish_once(queue, key, window_seconds, body, id, properties, delay_seconds)
+FROM unnest($1, $2, $3, $4, $5, $6, $7) AS message (queue, key, window_seconds, body, id, properties, delay_seconds)";
 
 /// The pauses while another transaction has the key.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
@@ -38,12 +39,30 @@ const CALLS_PER_SWEEP: u32 = 256;
 const SWEEP_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) struct OncePublisher {
-    /// Not that of `publisher`, because each message has its own commit.
-    pub(super) connection: Connection,
-    gate: Gate,
+    /// Not that of `publish`, which must not wait behind these slower batches.
+    pub(super) connection: Arc<Connection>,
+    batcher: Batcher<OnceOutlet>,
+    limit: Duration,
+    calls: AtomicU32,
+}
+
+struct OnceRow {
+    row: NewRow,
+    once: Once,
+    /// Set when the message is stored.
+    is_new: AtomicBool,
+}
+
+impl Item for Arc<OnceRow> {
+    fn bytes(&self) -> usize {
+        self.row.bytes()
+    }
+}
+
+struct OnceOutlet {
+    connection: Arc<Connection>,
     profile: Profile,
     publisher: Publisher,
-    calls: AtomicU32,
 }
 
 /// Deletes expired keys. A failure leaves them to the next sweep.
@@ -70,80 +89,97 @@ pub(super) async fn remove_expired_keys(connection: &Connection) {
 
 impl OncePublisher {
     pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
-        Self {
-            connection: Connection::new(server, OPERATION, Profile::new(LIMIT)),
-            gate: Gate::default(),
-            profile: publisher.profile.clone().without_lock_waits(),
-            publisher,
-            calls: AtomicU32::new(0),
-        }
-    }
-
-    pub(super) async fn publish(&self, request: PublishOnce<'_>) -> Result<Published> {
-        let arrival = self.gate.arrive();
-        let end = after(arrival.time, self.profile.limit);
-        let route =
-            Route { line: "", is_connected: &|| self.connection.is_open(), on_outage: OnOutage::Wait };
-        let (_, turn) = self.gate.pass(arrival, end, route, || self.connection.session()).await?;
-        let published = turn.send(pin!(self.publish_until(end, request))).await?;
-        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
-            remove_expired_keys(&self.connection).await;
-        }
-        Ok(published)
+        let connection = Arc::new(Connection::new(server, OPERATION, Profile::new(LIMIT)));
+        let profile = publisher.profile.clone().without_lock_waits();
+        let limit = profile.limit;
+        let outlet = OnceOutlet { connection: Arc::clone(&connection), profile, publisher };
+        Self { connection, batcher: Batcher::new(outlet, limit), limit, calls: AtomicU32::new(0) }
     }
 
     /// If another transaction has the key, waits for its end without occupying the connection.
-    async fn publish_until(&self, end: Instant, request: PublishOnce<'_>) -> Result<Published> {
-        let mut tries = 0;
-        loop {
-            match self.try_publish(PublishOnce { message: request.message.clone(), ..request }).await {
-                Err(error) if error.message() == Some(LOCKED_KEY) && SystemClock.now() < end => tries += 1,
-                published => return published,
+    pub(super) async fn publish(
+        &self,
+        PublishOnce { queue, message, once }: PublishOnce<'_>,
+    ) -> Result<Published> {
+        let row = NewRow::new(queue, message, once.delay())?;
+        let row = Arc::new(OnceRow { row, once: once.clone(), is_new: AtomicBool::new(false) });
+        let (end, mut tries) = (after(SystemClock.now(), self.limit), 0);
+        while let Err(error) = self.batcher.publish(Arc::clone(&row)).await {
+            if error.message() != Some(LOCKED_KEY) || end <= SystemClock.now() {
+                return Err(error);
             }
+            tries += 1;
             SystemClock.sleep(PAUSES.delay(tries, 0)).await;
         }
-    }
-
-    async fn try_publish(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
-        let (row, profile) = (NewRow::new(queue, message, once.delay())?, &self.profile);
-        let (key, window, delay) = (once.key(), once.window().as_secs_f64(), row.delay.as_secs_f64());
-        let (body, id) = (&**row.message.body(), row.message.id());
-        let values = [
-            (&queue as _, Type::TEXT),
-            (&key as _, Type::TEXT),
-            (&window as _, Type::FLOAT8),
-            (&body as _, Type::BYTEA),
-            (&id as _, Type::TEXT),
-            (&row.properties as _, Type::TEXT),
-            (&delay as _, Type::FLOAT8),
-        ];
-        let publish = async |session: &Session| {
-            let rows = session.run_frequent(OPERATION, profile, PUBLISH, &values).await?;
-            confirm(OPERATION, session)?;
-            let result = rows.first().ok_or_else(|| Error::new(ErrorKind::Other, OPERATION))?;
-            result.try_get::<_, bool>(0).map_err(|error| classify(OPERATION, error))
-        };
-        match self.connection.run(OPERATION, profile, publish).await {
-            Ok(true) => {
-                if row.delay.is_zero() {
-                    self.wake(queue);
-                }
-                Ok(Published::New)
-            }
-            Ok(false) => Ok(Published::Duplicate),
-            Err(error) if is_missing(&error) => Err(Error::new(ErrorKind::Unroutable, "publish")),
-            Err(error) if error.operation() == "connect" => Err(error),
-            Err(error) => Err(after_sending(error)),
+        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
+            remove_expired_keys(&self.connection).await;
         }
+        Ok(if row.is_new.load(Ordering::Relaxed) { Published::New } else { Published::Duplicate })
+    }
+}
+
+impl Outlet for OnceOutlet {
+    type Item = Arc<OnceRow>;
+    type Link = Arc<Session>;
+
+    /// An expired key takes a subtransaction, and more than 64 of them in one transaction slow down the whole server.
+    const LIMITS: Limits = Limits { messages: 64, bytes: 512 << 10, batches: 4, first_capacity: 32 };
+
+    async fn connect(&self) -> Result<Arc<Session>> {
+        self.connection.session().await
     }
 
-    /// Wakes the consumers of a queue. If the connection for notifications is closed, those of other brokers must poll.
-    fn wake(&self, queue: &str) {
+    async fn send(&self, session: &Arc<Session>, rows: &[Arc<OnceRow>]) -> Result<Vec<Result<()>>> {
+        let queues = Vec::from_iter(rows.iter().map(|new| &*new.row.queue));
+        let keys = Vec::from_iter(rows.iter().map(|new| new.once.key()));
+        let windows = Vec::from_iter(rows.iter().map(|new| new.once.window().as_secs_f64()));
+        let bodies = Vec::from_iter(rows.iter().map(|new| &**new.row.message.body()));
+        let ids = Vec::from_iter(rows.iter().map(|new| new.row.message.id()));
+        let properties = Vec::from_iter(rows.iter().map(|new| new.row.properties.as_deref()));
+        let delays = Vec::from_iter(rows.iter().map(|new| new.row.delay.as_secs_f64()));
+        let values = [
+            (&queues as _, Type::TEXT_ARRAY),
+            (&keys as _, Type::TEXT_ARRAY),
+            (&windows as _, Type::FLOAT8_ARRAY),
+            (&bodies as _, Type::BYTEA_ARRAY),
+            (&ids as _, Type::TEXT_ARRAY),
+            (&properties as _, Type::TEXT_ARRAY),
+            (&delays as _, Type::FLOAT8_ARRAY),
+        ];
+        let published = Box::pin(session.run_frequent(OPERATION, &self.profile, PUBLISH, &values)).await;
+        let published = published.map_err(|error| match is_missing(&error) {
+            true => Error::new(ErrorKind::Unroutable, "publish"),
+            false => error,
+        })?;
+        confirm(OPERATION, session)?;
+        let mut ready = BTreeSet::new();
+        for (new, result) in rows.iter().zip(&published) {
+            let is_new = result.try_get(0).map_err(|error| classify(OPERATION, error))?;
+            new.is_new.store(is_new, Ordering::Relaxed);
+            ready.extend((is_new && new.row.delay.is_zero()).then_some(&*new.row.queue));
+        }
+        self.wake(&ready);
+        Ok(vec![Ok(()); published.len()])
+    }
+
+    fn may_concern_some(error: &Error, rows: &[Arc<OnceRow>]) -> bool {
+        error.kind() != ErrorKind::Unroutable
+            || rows.windows(2).any(|pair| pair[0].row.queue != pair[1].row.queue)
+    }
+
+    fn abandon(&self, session: &Arc<Session>) {
+        self.connection.abandon(OPERATION, Arc::clone(session));
+    }
+}
+
+impl OnceOutlet {
+    /// Wakes the consumers of these queues. If the connection for notifications is closed, those of other brokers must poll.
+    fn wake(&self, queues: &BTreeSet<&str>) {
         let Publisher { connection, notifier, waiters, .. } = &self.publisher;
         // A merged notification must follow the commits of that connection, too.
         if let Some(session) = connection.current() {
-            notifier.announce(&session, &BTreeSet::from([queue]));
+            notifier.announce(&session, queues);
         }
-        waiters.wake(queue);
+        queues.iter().for_each(|queue| waiters.wake(queue));
     }
 }

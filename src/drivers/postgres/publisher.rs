@@ -43,7 +43,7 @@ const MAX_BYTES: usize = 1 << 30;
 
 /// A message for a queue, or for a topic.
 pub(super) struct NewRow {
-    queue: String,
+    pub(super) queue: String,
     pub(super) message: Message,
     pub(super) properties: Option<String>,
     pub(super) delay: Duration,

@@ -235,3 +235,28 @@ async fn a_missing_privilege_on_a_function_names_its_grant() {
     let error = publish(&broker, "1").await.unwrap_err();
     assert!(error.to_string().contains("`GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA windlass`"), "{error}");
 }
+
+#[tokio::test]
+async fn concurrent_calls_share_transactions_and_each_gets_its_own_result() {
+    let (_, url) = new_database("once_batches").await;
+    let (open, watching) = (migrate(&url).await, connect(&url).await);
+    let broker = windlass::open(&url).await.unwrap();
+    open.batch_execute("BEGIN").await.unwrap();
+    assert!(publish_with_sql(&open, "locked").await);
+
+    let keys = Vec::from_iter((0..400).map(|number| (number / 2).to_string()));
+    let others = async {
+        let missing = broker.publish_once("missing", "lamp", Once::new("0", HOUR));
+        let (missing, results) =
+            tokio::join!(missing, join_all(keys.iter().map(|key| publish(&broker, key))));
+        open.batch_execute("ROLLBACK").await.unwrap();
+        (missing, results)
+    };
+    let (locked, (missing, results)) = tokio::join!(publish(&broker, "locked"), others);
+    assert_eq!((locked.unwrap(), missing.unwrap_err().kind()), (Published::New, ErrorKind::Unroutable));
+    for pair in results.chunks(2) {
+        assert_eq!(pair.iter().filter(|result| *result.as_ref().unwrap() == Published::New).count(), 1);
+    }
+    assert_eq!(count(&watching, "windlass.messages").await, 201);
+    assert!(count(&watching, "(SELECT DISTINCT xmin::text FROM windlass.messages) AS commits").await < 100);
+}
