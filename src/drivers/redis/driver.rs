@@ -136,26 +136,26 @@ impl RedisDriver {
     /// Adds the arguments of one action for `settle.lua`. Adds none if it fails, so that the other actions can run.
     async fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
         let Token { entry, is_retry, message: held, .. } = &**token;
-        let copy = |lost| {
-            message::pack(entry, held, held.attempt(), held.unsettled_deliveries().saturating_add(lost))
+        // Lua copies and hashes each string that it sees, so a script does not get a body that it reads anyway.
+        let omits_body =
+            !with_copy && token.lease.is_none() && message::has_body_in_entry(held, &self.queue.body);
+        let pack = |message: &Message, attempt, unsettled| -> Result<Vec<u8>> {
+            let mut fields = message::copy(message, attempt, unsettled)?;
+            fields.retain(|(name, _)| !(omits_body && name == b"body"));
+            Ok(message::pack(entry, fields))
         };
+        let copy = |lost| pack(held, held.attempt(), held.unsettled_deliveries().saturating_add(lost));
         let (name, delay, changes) = match action {
             Action::Remove => ("remove", 0, Vec::new()),
             Action::Extend => ("extend", 0, Vec::new()),
             Action::Requeue => match token.marked.get() {
-                Some(marked) => {
-                    ("requeue", 0, message::pack(entry, marked, held.attempt(), held.unsettled_deliveries())?)
-                }
+                Some(marked) => ("requeue", 0, pack(marked, held.attempt(), held.unsettled_deliveries())?),
                 None => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
             },
-            Action::Retry { message, delay } => (
-                "retry",
-                milliseconds(*delay),
-                message::pack(entry, &message.with_error_header(), message.attempt(), 0)?,
-            ),
-            Action::DeadLetter(letter) => {
-                ("dead-letter", 0, message::pack(entry, &self.label(letter), 1, 0)?)
+            Action::Retry { message, delay } => {
+                ("retry", milliseconds(*delay), pack(&message.with_error_header(), message.attempt(), 0)?)
             }
+            Action::DeadLetter(letter) => ("dead-letter", 0, pack(&self.label(letter), 1, 0)?),
         };
         let copy = if with_copy { copy(1)? } else { Vec::new() };
         self.queue.check_argument("settle", changes.len().max(copy.len())).await?;

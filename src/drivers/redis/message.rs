@@ -165,13 +165,18 @@ pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
     Ok(Some(fields))
 }
 
-/// Returns a [`copy`] as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
-pub(super) fn pack(unique: &str, message: &Message, attempt: u32, unsettled: u32) -> Result<Vec<u8>> {
+/// Returns true if a script can take the body of a [`copy`] from the entry of the message.
+pub(super) fn has_body_in_entry(message: &Message, place: &Body) -> bool {
+    *place == Body::Standard && !message.body().is_empty() && Foreign::of(message).is_none()
+}
+
+/// Returns fields as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
+pub(super) fn pack(unique: &str, fields: Fields) -> Vec<u8> {
     fn write(packed: &mut ByteBuf, text: &[u8]) {
         let Ok(_) = write_str_len(packed, text.len() as u32);
         packed.as_mut_vec().extend_from_slice(text);
     }
-    let (fields, mut packed) = (copy(message, attempt, unsettled)?, ByteBuf::new());
+    let mut packed = ByteBuf::new();
     let Ok(_) = write_array_len(&mut packed, 2);
     write(&mut packed, unique.as_bytes());
     let Ok(_) = write_map_len(&mut packed, fields.len() as u32);
@@ -179,7 +184,7 @@ pub(super) fn pack(unique: &str, message: &Message, attempt: u32, unsettled: u32
         write(&mut packed, &name);
         write(&mut packed, &value);
     }
-    Ok(packed.into_vec())
+    packed.into_vec()
 }
 
 /// Returns fields as the arguments of a command.

@@ -45,6 +45,7 @@ end
 local function admit(lane, entry)
   local tag = tag_of(key_of(entry[2]))
   local ticket = tag .. '\0' .. next_number() .. lane .. entry[1]
+  admitted[lane .. entry[1]] = entry
   if tag ~= '' and tonumber(redis.call('ZADD', sizes, 'INCR', 1, tag)) > limit then
     redis.call('ZADD', line, 0, ticket)
   else

@@ -36,12 +36,15 @@ local function copy_at(place)
   return packed and cmsgpack.unpack(packed)
 end
 
+-- The entries that this script has admitted, by lane and id. Lua would copy and hash a body again for a second read.
+local admitted = {}
+
 -- Returns the id and the current fields of an entry. Returns nil if another program has deleted it, and no copy is left.
 local function load(ticket)
   local _, place, key, id = parts_of(ticket)
   local copy = copy_at(place)
   if copy then return { id, fields_of(copy) } end
-  return redis.call('XRANGE', key, id, id)[1]
+  return admitted[place] or redis.call('XRANGE', key, id, id)[1]
 end
 
 local function first_score(key) return tonumber(redis.call('ZRANGEBYSCORE', key, '-inf', '+inf', 'WITHSCORES', 'LIMIT', 0, 1)[2]) end
