@@ -2,11 +2,12 @@
 
 use std::cell::Cell;
 
+use windlass::Message;
 use windlass::source::Nack;
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
-use crate::support::receive;
 use crate::support::sqlite::File;
+use crate::support::{receive, until};
 use crate::{ids, set_up};
 
 keyed_tests!(File::of_thread().open(""));
@@ -110,4 +111,27 @@ async fn a_message_that_gets_its_turn_during_a_count_is_counted() {
         }
     };
     tokio::join!(consume, count);
+}
+
+#[tokio::test]
+async fn a_large_message_gets_its_turn_without_being_written_again() {
+    let (file, broker) = set_up().await;
+    broker.create_keyed_queue("keyed", 1).await.unwrap();
+    let body = vec![7; 1_000_000];
+    broker
+        .publish("keyed", Message::new(body.clone()).with_key("a").with_header("kind", "scan"))
+        .await
+        .unwrap();
+    let source = broker.source("keyed").await.unwrap();
+    let connection = file.connect();
+    let checkpoint = |mode: &str| -> (i64, i64) {
+        let pragma = format!("PRAGMA wal_checkpoint({mode})");
+        connection.query_row(&pragma, [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap()
+    };
+    until("the log is empty", async || checkpoint("TRUNCATE") == (0, 0)).await;
+
+    let delivery = receive(&source).await;
+    assert_eq!((delivery.message.body(), delivery.message.key()), (&body.into(), Some("a".into())));
+    let (_, pages) = checkpoint("PASSIVE");
+    assert!(pages < 50, "{pages} pages");
 }

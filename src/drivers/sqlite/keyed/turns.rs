@@ -44,8 +44,16 @@ SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
 WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
 
 /// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+///
+/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the JSON
+/// of a large message gains as many spaces.
 const PROMOTE: &str = "
-UPDATE windlass_messages SET turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END)
+UPDATE windlass_messages SET
+    turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END),
+    properties = CASE
+        WHEN length(body) > 8000 AND delay = ?3 AND typeof(properties) = 'text' THEN properties || printf('%10s', '')
+        ELSE properties
+    END
 WHERE number = ?1";
 
 /// The time and the number of a message, and its key.
