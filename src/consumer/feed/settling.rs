@@ -9,7 +9,7 @@ use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
-use super::{Feed, Started};
+use super::state::{Feed, Started};
 use crate::backoff::Backoff;
 use crate::clock::tracked;
 use crate::consumer::control::State;
