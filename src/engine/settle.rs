@@ -322,20 +322,30 @@ impl<D: Driver> Shared<D> {
         end: Instant,
     ) {
         let time_left = || end.saturating_duration_since(self.clock.now());
+        let mut open = Vec::from_iter(0..actions.len());
         loop {
-            let is_open =
-                |index: &usize| results[*index].as_ref().is_err_and(|error| self.is_worth_repeating(error));
-            let open: Vec<_> = (0..actions.len()).filter(is_open).collect();
+            open.retain(|index| self.stays_open(&mut results[*index], calls));
             if open.is_empty() || calls >= MAX_BUSY_CALLS || time_left() <= PAUSES.delay(calls, 0) {
                 return;
             }
             self.clock.sleep(PAUSES.delay(calls, 0)).await;
             let again: Vec<_> = open.iter().map(|index| actions[*index].clone()).collect();
             let repeated = within(&*self.clock, time_left(), self.settle_connected(&again, &mut calls)).await;
-            for (index, result) in open.into_iter().zip(repeated.unwrap_or_default()) {
-                results[index] = result;
+            for (index, result) in open.iter().zip(repeated.unwrap_or_default()) {
+                results[*index] = result;
             }
         }
+    }
+
+    /// Returns true if a further call may change this result of the last of `calls`.
+    fn stays_open(&self, result: &mut Result<()>, calls: u32) -> bool {
+        let Err(error) = result else { return false };
+        // After a failed call, `Stale` may also mean that the broker carried out that call.
+        if calls > 1 && error.kind() == ErrorKind::Stale {
+            *error = self.error(ErrorKind::Disconnected, "settle");
+            return false;
+        }
+        self.is_worth_repeating(error)
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {
@@ -360,12 +370,6 @@ impl<D: Driver> Shared<D> {
             self.clock.sleep(PAUSES.delay(*calls, 0)).await;
         };
         results.resize_with(actions.len(), || Err(self.error(ErrorKind::Other, "settle")));
-        for result in &mut results {
-            // After a failed call, `Stale` may also mean that the broker carried out that call.
-            if *calls > 1 && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
-                *result = Err(self.error(ErrorKind::Disconnected, "settle"));
-            }
-        }
         results
     }
 

@@ -140,8 +140,9 @@ impl Forward {
     /// If the broker is closed, it is requeued. After any other error, it is retried.
     ///
     /// A consumer starts its next call while the broker confirms, so one worker is enough for a distant broker. Up to 256
-    /// messages can wait like this, and a crash repeats them. Each keeps its key until it is acked. For this, pass the result
-    /// of `with` to the consumer as it is, and put other wrappers around `handler`.
+    /// messages can wait like this, and a crash repeats them. For this, pass the result of `with` to the consumer as it is,
+    /// and put other wrappers around `handler`. A message keeps its key until it is acked, so each key takes at least two
+    /// round trips for a message.
     pub fn with<T: Send + 'static>(
         broker: Broker,
         handler: impl Handler<T, Output = Self>,

@@ -141,7 +141,8 @@ impl<D: Driver> Driver for Throttled<D> {
 
     fn facts(&self) -> SourceFacts {
         let mut facts = SourceFacts::new("throttled", self.0.facts().capabilities);
-        facts.is_worth_repeating = |error| error.kind() == ErrorKind::Refused;
+        facts.is_worth_repeating =
+            |error| matches!(error.kind(), ErrorKind::Refused | ErrorKind::Disconnected);
         facts
     }
 
@@ -152,6 +153,18 @@ impl<D: Driver> Driver for Throttled<D> {
     async fn settle(&self, batch: &[(D::Token, Action)]) -> Result<Vec<Result<()>>> {
         self.0.settle(batch).await
     }
+}
+
+#[tokio::test]
+async fn an_ack_that_an_earlier_call_may_have_carried_out_is_not_waited_for() {
+    let (clock, queue) = forbidding(&[]);
+    for kind in [ErrorKind::Refused, ErrorKind::Stale] {
+        queue.fail_next(Operation::Ack, Error::new(kind, "simulate"));
+    }
+    let source = Engine::new(Throttled(queue.driver()), Arc::new(clock.clone()) as Arc<dyn Clock>);
+    let acked = source.ack(source.receive().await.unwrap().receipt);
+    clock.advance(Duration::from_millis(60)).await;
+    assert_eq!(acked.now_or_never().unwrap().map_err(|error| error.kind()), Err(ErrorKind::Disconnected));
 }
 
 #[tokio::test]

@@ -3,10 +3,11 @@
 use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+use windlass::clock::{Clock, SystemClock};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::{Context, HandlerError, QueueConsumer};
 
@@ -67,8 +68,8 @@ async fn consume(queue: MemoryQueue, Case { messages, work, .. }: Case) {
     let last_call = all_called.clone();
     let handler = move |number: u64, _: Context| {
         if !work.is_zero() {
-            let began = Instant::now();
-            while began.elapsed() < work {
+            let end = SystemClock.now() + work;
+            while SystemClock.now() < end {
                 black_box(number);
             }
         }

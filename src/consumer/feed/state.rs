@@ -19,8 +19,10 @@ use crate::source::{
     tell_engine,
 };
 
-/// The longest time for which dropping a stream waits for its settlements. An engine repeats them for about as long.
-const LAST_SETTLEMENTS: Duration = Duration::from_secs(5);
+const LOG: &str = "windlass::deliveries";
+
+/// The longest time for which dropping a stream waits for its settlements. It includes an engine's last try to connect.
+const LAST_SETTLEMENTS: Duration = Duration::from_secs(10);
 
 /// The state that a stream shares with its deliveries.
 pub(crate) struct Feed {
@@ -81,9 +83,15 @@ impl Feed {
     pub(crate) fn end(&self) {
         self.control.set_mode(Mode::Stopping);
         self.unconfirmed.close();
-        if let Some(runtime) = self.runtime.get().filter(|_| !self.unconfirmed.is_empty()) {
-            let unconfirmed = self.unconfirmed.clone();
-            last_step::run_and_wait(runtime, LAST_SETTLEMENTS, async move { unconfirmed.wait().await });
+        let Some(runtime) = self.runtime.get().filter(|_| !self.unconfirmed.is_empty()) else { return };
+        let unconfirmed = self.unconfirmed.clone();
+        last_step::run_and_wait(runtime, LAST_SETTLEMENTS, async move { unconfirmed.wait().await });
+        if !self.unconfirmed.is_empty() {
+            tracing::warn!(
+                target: LOG, queue = &*self.control.queue,
+                "a stream was dropped before the broker confirmed its last settlements; if the program exits \
+                 now, their messages may be redelivered and handled again"
+            );
         }
     }
 
