@@ -79,7 +79,8 @@ pub(crate) async fn run(job: &Job, publishing: Publishing, time: Duration) -> Me
             Publishing::Bulk => broker.publish_all(queue, messages).try_fold(0, count).await,
             Publishing::Once => {
                 let publishes = stream::iter(messages).map(|message| {
-                    let once = Once::new(message.id(), Duration::from_secs(60));
+                    // NATS accepts only the window of its stream.
+                    let once = Once::new(message.id(), Duration::from_secs(120));
                     broker.publish_once(queue, message, once).map_ok(drop)
                 });
                 publishes.buffer_unordered(in_flight).try_fold(0, count).await
