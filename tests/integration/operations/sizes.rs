@@ -152,19 +152,34 @@ async fn redis_decides_itself_if_the_user_may_not_read_its_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn redis_dead_letters_a_message_at_its_limit_without_sending_its_body() {
+    let (_server, proxy, broker) = narrow_redis("redis").await;
+    broker.publish("orders", vec![7; MIB]).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let (delivery, before) = (receive(&source).await, proxy.counts().to_broker);
+    source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
+    assert!(proxy.counts().to_broker - before < 200_000);
+    let letter = broker.browse("orders.dlq", 1).await.unwrap().remove(0);
+    assert!(**letter.body() == vec![7; MIB], "the dead letter has another body");
+    assert_eq!(DeadLetter::of(&letter).unwrap().cause.code(), "test");
+}
+
+/// A keyed queue sends the body with the copy.
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_above_the_limit_of_redis_is_not_sent_and_fails_alone() {
     let (_server, proxy, broker) = narrow_redis("redis").await;
-    for size in [MIB, 1] {
-        broker.publish("orders", vec![0; size]).await.unwrap();
+    broker.create_keyed_queue("keyed", 1).await.unwrap();
+    for (key, size) in [("large", MIB), ("small", 1)] {
+        broker.publish("keyed", Message::new(vec![0; size]).with_key(key)).await.unwrap();
     }
-    let source = broker.source("orders").await.unwrap();
+    let source = broker.source("keyed").await.unwrap();
     let deliveries = [receive(&source).await, receive(&source).await];
     let before = proxy.counts().to_broker;
     let [large, small] = deliveries.map(|delivery| source.nack(delivery.receipt, Nack::dead_letter("test")));
     small.await.unwrap();
     assert_too_large(&broker, large.await, MIB, MIB, "raise the server's `proto-max-bulk-len`");
     assert!(proxy.counts().to_broker - before < 200_000);
-    for queue in ["orders", "orders.dlq"] {
+    for queue in ["keyed", "keyed.dlq"] {
         let stats = broker.stats(queue).await.unwrap();
         assert_eq!(stats.ready + stats.in_flight.unwrap_or(0), 1, "{queue}");
     }
