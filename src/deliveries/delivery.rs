@@ -43,7 +43,7 @@ impl StreamDelivery {
     /// The value in `Ok` must be [`Done`], as `()` is.
     ///
     /// **This does not wait for the broker's confirmation**, so that a loop needs no round trip for each message. Dropping the
-    /// stream waits for it instead, for up to 5 s. If your next step depends on the confirmation, call [`ack`](Self::ack) or
+    /// stream waits for it instead, for up to 10 s. If your next step depends on the confirmation, call [`ack`](Self::ack) or
     /// [`nack`](Self::nack). On a current-thread runtime, a drop cannot wait, so `settle` does.
     ///
     /// ```
