@@ -18,6 +18,7 @@ pub(crate) mod last_step;
 mod options;
 mod prefetch;
 mod receipt;
+mod retention;
 mod retry_in_place;
 mod retry_limits;
 mod risk;
@@ -47,6 +48,7 @@ pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub use keys::KeyFacts;
 pub(crate) use keys::LastKeyFacts;
 pub(crate) use receipt::Issuer;
+pub(crate) use retention::within_retention;
 pub(crate) use retry_in_place::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
@@ -112,7 +114,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
     ///
     /// No retry policy applies here: see [`Nack::Retry`]. If a missing permission forbids a retry, this call succeeds,
-    /// and the message [waits in the process](crate::guide::existing_queues#restricted-permissions).
+    /// and the message [waits in the process](crate::guide::reference::existing_queues#restricted-permissions).
     ///
     /// # Errors
     ///
@@ -208,7 +210,7 @@ pub trait MessageSource: Send + Sync + 'static {
 
     /// Sets the limits for fetching messages in advance. Returns false if the source cannot keep to them.
     ///
-    /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::prefetch) when it starts. After false, it
+    /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::concurrency#prefetch) when it starts. After false, it
     /// does not read past busy keys, because the source might requeue its buffer out of order. Default: true, which is right
     /// for a source without a buffer.
     fn set_prefetch(&self, limits: Prefetch) -> bool {

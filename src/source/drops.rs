@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::retention::within_retention;
 use super::{Cause, Nack, SourceState};
 use crate::backoff::Backoff;
 use crate::clock::Clock;
@@ -50,14 +51,17 @@ impl Drops {
             return Nack::requeue_now(Message::DROPPED);
         }
         let delay = DELAYS.delay(times, 0);
-        limited_warn!(
-            self.warnings, self.clock.now(), target: LOG, queue = &*self.queue, id = message.id(), ?delay,
-            "a message is being postponed, because it has returned before, and its delivery was dropped without an \
-             ack or nack; in a loop, pass processing errors to `StreamDelivery::settle`"
-        );
         let cause =
             Cause::new(Message::DROPPED).with_detail("its delivery was dropped without an ack or nack");
-        Nack::requeue_after(delay, cause)
+        let nack = within_retention(Nack::requeue_after(delay, cause), message, self.clock.wall());
+        if let Nack::RequeueAfter { .. } = nack {
+            limited_warn!(
+                self.warnings, self.clock.now(), target: LOG, queue = &*self.queue, id = message.id(), ?delay,
+                "a message is being postponed, because it has returned before, and its delivery was dropped without \
+                 an ack or nack; in a loop, pass processing errors to `StreamDelivery::settle`"
+            );
+        }
+        nack
     }
 
     fn count(&self, message: &Message) -> u32 {

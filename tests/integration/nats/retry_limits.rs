@@ -60,6 +60,21 @@ async fn a_stream_dead_letters_the_retries_and_postponements_that_max_age_would_
 }
 
 #[tokio::test]
+async fn a_dropped_delivery_whose_postponement_would_outlast_max_age_is_dead_lettered() {
+    let (_nats, plain, broker) = with_stream().await;
+    // The second drop postpones a message for 30 s.
+    plain.edit_stream("ORDERS", json!({ "max_age": 30_000_000_000_u64, "duplicate_window": 0 })).await;
+    let mut deliveries = broker.source_with("ORDERS", &group("billing")).await.unwrap().deliveries();
+    plain.publish("orders.paid", "null").await;
+    for _ in 0..2 {
+        drop(bounded("the message arrives", deliveries.try_next()).await.unwrap().unwrap());
+    }
+
+    let cause = causes(&broker, 1).await.remove(0);
+    assert!(cause.starts_with("would_expire") && cause.ends_with("without an ack or nack"), "{cause}");
+}
+
+#[tokio::test]
 async fn a_retry_that_the_ttl_of_its_message_would_delete_is_dead_lettered() {
     let (nats, plain, broker) = with_stream().await;
     if !plain.has_schedules() {
