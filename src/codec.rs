@@ -88,7 +88,7 @@
 //!
 //! [`Raw`], your own codecs and [`Message::body`] get the bytes as they were sent. Wrap a codec in [`Decompress`] to give
 //! it the plain bytes, or to change the limit. To compress what you publish, use a
-//! [setting of the broker](crate::guide::connecting#compression).
+//! [setting of the broker](crate::guide::reference::connecting#compression).
 
 pub(crate) mod charset;
 pub(crate) mod compression;

@@ -73,7 +73,7 @@
 //! # Keyed queues
 //!
 //! If the broker limits the messages in flight for each key, also implement [`KeyedHarness`], and call
-//! [`keyed_conformance_tests!`](crate::keyed_conformance_tests). [Writing a driver](crate::guide::writing_a_driver) has an
+//! [`keyed_conformance_tests!`](crate::keyed_conformance_tests). [Writing a driver](crate::guide::reference::writing_a_driver) has an
 //! example.
 //!
 //! # Partitions
@@ -182,7 +182,7 @@ pub trait Harness: Sized + Send + Sync + 'static {
     }
 }
 
-/// Gives a test access to one [keyed queue](crate::guide::writing_a_driver#keyed-queues), whose source is an
+/// Gives a test access to one [keyed queue](crate::guide::reference::writing_a_driver#keyed-queues), whose source is an
 /// [`Engine`](crate::engine::Engine).
 pub trait KeyedHarness: Harness {
     /// Creates an empty keyed queue with this limit, as [`set_up`](Harness::set_up) creates a plain one.

@@ -108,7 +108,7 @@ use crate::source::{MessageSource, Settlement};
 /// [transient](crate::Error::is_transient), or a panic from which its source cannot recover.
 ///
 /// A message can arrive more than once, for example after a crash. One that
-/// [keeps killing the process](crate::guide::poison_messages) is dead-lettered.
+/// [keeps killing the process](crate::guide::reference::poison_messages) is dead-lettered.
 ///
 /// ```
 /// # #[cfg(feature = "json")]

@@ -74,7 +74,7 @@
 //!
 //! With [`ordered_by`](crate::QueueConsumer::ordered_by), no message arrives before an earlier one of its key, and two instances
 //! meet only with different keys, or with the same message. In production, that needs a
-//! [broker that keeps this order](crate::guide::ordering#within-one-process). A duplicate or a retry can still arrive after a later message.
+//! [broker that keeps this order](crate::guide::reference::ordering#within-one-process). A duplicate or a retry can still arrive after a later message.
 //!
 //! If a fault ends the start function with an error, as at a failed ack, the service starts again. It also does so after a failed
 //! publish outside of a consumer, which may have ended a task.

@@ -4,7 +4,7 @@
 //! only the leases of messages that wait inside it. The consumer renews the others, and the driver reconnects.
 //!
 //! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
-//! `conformance_tests!`, from the feature `conformance`. [Writing a driver](crate::guide::writing_a_driver) shows both.
+//! `conformance_tests!`, from the feature `conformance`. [Writing a driver](crate::guide::reference::writing_a_driver) shows both.
 
 // `fetch`, `settle`, `sweep`, `look` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.

@@ -27,38 +27,52 @@ macro_rules! page {
     };
 }
 
+/// Declares the page of each broker. It is always shown, but its examples compile only with the broker's feature.
+macro_rules! broker_pages {
+    ($directory:literal) => {
+        #[cfg(any(not(doctest), feature = "amqp10"))]
+        page!($directory, amqp10);
+        #[cfg(any(not(doctest), feature = "bullmq"))]
+        page!($directory, bullmq);
+        #[cfg(any(not(doctest), feature = "kafka"))]
+        page!($directory, kafka);
+        #[cfg(any(not(doctest), feature = "nats"))]
+        page!($directory, nats);
+        #[cfg(any(not(doctest), feature = "postgres"))]
+        page!($directory, postgres);
+        #[cfg(any(not(doctest), feature = "rabbitmq"))]
+        page!($directory, rabbitmq);
+        #[cfg(any(not(doctest), feature = "redis"))]
+        page!($directory, redis);
+        #[cfg(any(not(doctest), feature = "sqlite"))]
+        page!($directory, sqlite);
+        #[cfg(any(not(doctest), feature = "sqs"))]
+        page!($directory, sqs);
+    };
+}
+
 page!(architecture);
-page!(automatic);
-page!(batches);
 page!(concepts);
+page!(concurrency);
 page!(connecting);
-page!(existing_queues);
+page!(defaults);
 page!(failures);
 page!(first_consumer);
-page!(from_a_client_loop);
 page!(from_lapin);
-page!(hosting);
-page!(http);
-page!(limits);
+page!(idempotency);
 page!(monitoring);
 page!(on_call);
-page!(once);
+page!(on_result);
 page!(ordering);
-page!(outages);
+page!(payloads);
 page!(performance);
-page!(poison_messages);
-page!(prefetch);
-page!(producers);
-#[cfg(not(doctest))] // `tests/integration` compiles its examples, which need `sentry`
 page!(production);
 page!(publishing);
-page!(replicas);
-page!(schedules);
-page!(shutdown);
+page!(streams);
 page!(testing);
 page!(topologies);
+page!(troubleshooting);
 page!(upgrading);
-page!(writing_a_driver);
 page!(writing_a_source);
 
 #[doc = include_str!("guide/links.md")]
@@ -68,26 +82,39 @@ pub mod changelog {}
 #[doc = include_str!("guide/links.md")]
 #[doc = include_str!("../docs/brokers.md")]
 pub mod brokers {
-    // Each page is always shown, but its examples compile only with the broker's feature.
-    #[cfg(any(not(doctest), feature = "amqp10"))]
-    page!("brokers/", amqp10);
-    #[cfg(any(not(doctest), feature = "bullmq"))]
-    page!("brokers/", bullmq);
-    #[cfg(any(not(doctest), feature = "kafka"))]
-    page!("brokers/", kafka);
-    page!("brokers/", memory);
-    #[cfg(any(not(doctest), feature = "nats"))]
-    page!("brokers/", nats);
-    #[cfg(any(not(doctest), feature = "postgres"))]
-    page!("brokers/", postgres);
-    #[cfg(any(not(doctest), feature = "rabbitmq"))]
-    page!("brokers/", rabbitmq);
-    #[cfg(any(not(doctest), feature = "redis"))]
-    page!("brokers/", redis);
-    #[cfg(any(not(doctest), feature = "sqlite"))]
-    page!("brokers/", sqlite);
-    #[cfg(any(not(doctest), feature = "sqs"))]
-    page!("brokers/", sqs);
+    broker_pages!("brokers/");
+}
+
+/// The details beside the guide. The [index](crate::guide#reference) groups these pages by task.
+pub mod reference {
+    broker_pages!("reference/");
+    page!("reference/", automatic);
+    page!("reference/", benchmarks);
+    page!("reference/", cli);
+    page!("reference/", connecting);
+    #[cfg(not(doctest))] // `tests/integration` compiles its examples, which need `sentry`
+    page!("reference/", deployment);
+    page!("reference/", design);
+    page!("reference/", existing_queues);
+    page!("reference/", hosting);
+    page!("reference/", idempotency);
+    page!("reference/", limits);
+    page!("reference/", memory);
+    page!("reference/", monitoring);
+    page!("reference/", ordering);
+    page!("reference/", outages);
+    page!("reference/", poison_messages);
+    page!("reference/", producers);
+    page!("reference/", publishing);
+    page!("reference/", replicas);
+    page!("reference/", retries);
+    page!("reference/", schedules);
+    page!("reference/", shutdown);
+    page!("reference/", sources);
+    page!("reference/", streams);
+    page!("reference/", testing);
+    page!("reference/", topologies);
+    page!("reference/", writing_a_driver);
 }
 
 /// The sources of the examples. The [index](crate::guide#examples) says what each one shows.

@@ -3,7 +3,7 @@
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
 //! If your program crashes, stops or loses its connection, a durable queue loses no message. A message can arrive twice,
-//! so handlers must [be idempotent](guide::once).
+//! so handlers must [be idempotent](guide::idempotency).
 //!
 //! ```no_run
 //! # #[cfg(feature = "json")]
@@ -21,7 +21,7 @@
 //!     if order.item.is_empty() {
 //!         return Err(HandlerError::terminal("nothing to ship")); // dead-lettered at once
 //!     }
-//!     // After any other error, the message is retried for a day, and then dead-lettered.
+//!     // After any other error, the message is retried, and in the end dead-lettered.
 //!     tokio::fs::write(format!("label-{}.txt", order.id), &order.item).await?;
 //!     println!("shipped a {} (attempt {})", order.item, context.attempt());
 //!     Ok(()) // deleted from the queue
@@ -125,6 +125,8 @@ pub mod connection;
 pub mod consumer;
 #[cfg_attr(not(feature = "crash-test"), path = "crash_test/disabled.rs")]
 pub mod crash_test;
+#[cfg(test)]
+mod defaults_page;
 pub mod deliveries;
 mod drivers;
 pub mod engine;

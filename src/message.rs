@@ -308,7 +308,7 @@ impl Message {
 
     /// Returns the number of deliveries of this attempt that ended with a crash or a lost connection.
     ///
-    /// A consumer or a stream finds [poison messages](crate::guide::poison_messages) by it. Always 0 on brokers that do
+    /// A consumer or a stream finds [poison messages](crate::guide::reference::poison_messages) by it. Always 0 on brokers that do
     /// not count them.
     pub fn unsettled_deliveries(&self) -> u32 {
         self.unsettled_deliveries

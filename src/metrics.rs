@@ -28,9 +28,9 @@
 //! |---|---|
 //! | `outcome` | `done`, `not_called`, `interrupted`, and those of [`HandlerError::name`](crate::HandlerError::name) |
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
-//! | `cause` | the [cause](crate::guide::failures#causes) without the part after `:`, such as `retry_exhausted`, or `other` |
+//! | `cause` | the [cause](crate::guide::reference::retries#causes) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
-//! | `reason` | the [reason for a stall](crate::guide::outages#stalls), such as `workers_busy` |
+//! | `reason` | the [reason for a stall](crate::guide::reference::outages#stalls), such as `workers_busy` |
 //!
 //! With a router, the deliveries, the dead letters and the duration of the handler also have the label `kind`. It is the kind
 //! of the message, or `other` if that has no route.

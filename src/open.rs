@@ -111,7 +111,7 @@ impl Connector {
     }
 
     /// Calls a function for the login of each connection, so that rotated passwords are used. The call may take up to
-    /// 10 s. On RabbitMQ, it also [renews a token](crate::guide::connecting#oauth-2-on-rabbitmq) on an open connection.
+    /// 10 s. On RabbitMQ, it also [renews a token](crate::guide::reference::connecting#oauth-2-on-rabbitmq) on an open connection.
     pub fn credentials<F: Future<Output = Result<Credentials>> + Send + 'static>(
         mut self,
         credentials: impl Fn() -> F + Send + Sync + 'static,

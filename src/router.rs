@@ -27,7 +27,7 @@
 //! # }
 //! ```
 //!
-//! Choose where the kind is. [Other producers](crate::guide::producers) has a line of code for Spring, Celery and others.
+//! Choose where the kind is. [Other producers](crate::guide::reference::producers) has a line of code for Spring, Celery and others.
 //!
 //! | router | kind |
 //! |---|---|

@@ -1,6 +1,6 @@
 //! Publishes a message at the times of a cron expression or an interval, once for all replicas.
 //!
-//! The [guide](crate::guide::schedules) explains missed ticks, daylight saving time, and what each broker needs.
+//! The [guide](crate::guide::reference::schedules) explains missed ticks, daylight saving time, and what each broker needs.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

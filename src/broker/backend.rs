@@ -33,7 +33,7 @@ pub struct QueueStats {
 }
 
 /// The implementation of a [`Broker`](super::Broker). Each built-in broker has one, and so does
-/// [a new one](crate::guide::writing_a_driver#the-backend).
+/// [a new one](crate::guide::reference::writing_a_driver#the-backend).
 ///
 /// **This contract may change in any minor release**, such as from 0.2 to 0.3.
 ///
@@ -119,7 +119,7 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Creates a [keyed queue](crate::guide::writing_a_driver#keyed-queues) and its plain dead-letter queue, unless the name
+    /// Creates a [keyed queue](crate::guide::reference::writing_a_driver#keyed-queues) and its plain dead-letter queue, unless the name
     /// is in use. Returns the limit that the queue then has, or `None` if it is a plain one.
     fn create_keyed_queue<'a>(
         &'a self,

@@ -35,7 +35,7 @@ impl Broker {
     ///
     /// Concurrent calls are sent together, and each has its own result. For many messages, use
     /// [`publish_all`](Self::publish_all). Without a connection, the call
-    /// [waits for the reconnect](crate::guide::publishing#during-an-outage), up to the publish timeout.
+    /// [waits for the reconnect](crate::guide::reference::publishing#during-an-outage), up to the publish timeout.
     ///
     /// # Errors
     ///

@@ -28,7 +28,7 @@ impl Broker {
     /// # }
     /// ```
     ///
-    /// For an `x-delayed-message` exchange, see [the delayed message plugin](crate::guide::brokers::rabbitmq#the-delayed-message-plugin).
+    /// For an `x-delayed-message` exchange, see [the delayed message plugin](crate::guide::reference::rabbitmq#the-delayed-message-plugin).
     ///
     /// On NATS, the exchange is a stream, and the key is one of its subjects.
     ///

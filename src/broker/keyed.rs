@@ -65,10 +65,10 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// - `Invalid` if the limit is not between 1 and 10,000, if a plain queue has this name, or if you ask for order and the
-    ///   queue has a higher limit.
+    /// - `Invalid` if the limit is not between 1 and 10,000, if you ask for order and the queue has a higher limit, or if a
+    ///   plain queue has this name. On Kafka, an existing topic becomes keyed instead.
     /// - `Unsupported` on NATS, BullMQ, standard SQS queues and over `amqp10://`, for a limit above 1 on RabbitMQ, Kafka and
-    ///   SQS, and on PostgreSQL until [`migrate`](Self::migrate) has indexed a large table from before 0.1.3.
+    ///   SQS, and on PostgreSQL until [`migrate`](Self::migrate) has indexed a large table of an older schema.
     pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
         let wanted = check(CREATE, queue, max_per_key)?;
         self.check_new_name(CREATE, queue)?;
@@ -76,7 +76,7 @@ impl Broker {
         compare_limits(queue, found, wanted)
     }
 
-    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::ordering#convert-a-queue), changes
+    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::reference::ordering#convert-a-queue), changes
     /// its limit, or with `None` converts it back to a plain queue.
     ///
     /// Publishers and consumers can keep running, but consumers get no new messages until the conversion has ended. If the

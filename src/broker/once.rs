@@ -110,7 +110,7 @@ impl Broker {
     ///
     /// The message can still be *delivered* twice, like any other. To handle it once, use an `inbox`.
     ///
-    /// NATS and SQS have a fixed window. The [guide](crate::guide::publishing#deduplication) compares the brokers.
+    /// NATS and SQS have a fixed window. The [guide](crate::guide::reference::publishing#deduplication) compares the brokers.
     ///
     /// # Errors
     ///

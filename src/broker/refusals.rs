@@ -44,7 +44,7 @@ pub(crate) fn cannot_deduplicate() -> Error {
 
 pub(crate) fn cannot_schedule() -> Error {
     let fix = "this queue does not support deduplication, so each replica would publish each tick; run the schedule \
-               on an outbox in PostgreSQL or SQLite, and relay its messages here (see `docs/schedules.md`)";
+               on an outbox in PostgreSQL or SQLite, and relay its messages here (see `docs/reference/schedules.md`)";
     refusal("start schedule", fix)
 }
 

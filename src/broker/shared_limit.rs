@@ -53,7 +53,7 @@ struct Limit {
 
 /// # Shared rate limits
 impl Broker {
-    /// Opens a [rate limit](crate::guide::limits#share-a-rate-limit) of `calls` in each `period`, which this broker stores.
+    /// Opens a [rate limit](crate::guide::reference::limits#share-a-rate-limit) of `calls` in each `period`, which this broker stores.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -119,7 +119,7 @@ impl SharedLimit {
         }))
     }
 
-    /// Allows a [burst](crate::guide::limits#allow-a-burst) of this many calls at once, after the limit was unused for long
+    /// Allows a [burst](crate::guide::reference::limits#allow-a-burst) of this many calls at once, after the limit was unused for long
     /// enough. Default: 1, so all calls are evenly spaced. 0 counts as 1.
     ///
     /// The burst refills at the rate of the limit. One period can therefore have up to `calls + burst - 1` calls.

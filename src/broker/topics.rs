@@ -13,7 +13,7 @@ use crate::source::MessageSource;
 impl Broker {
     /// Publishes a message to all current subscribers of a topic. Succeeds if there are none.
     ///
-    /// The [guide](crate::guide::publishing#topics-and-exclusive-queues) says when a subscriber misses messages.
+    /// The [guide](crate::guide::reference::publishing#topics-and-exclusive-queues) says when a subscriber misses messages.
     ///
     /// # Errors
     ///
@@ -57,7 +57,7 @@ impl Broker {
     /// deleted with its messages.
     ///
     /// A lost connection on RabbitMQ deletes the queue, too, and so does an
-    /// [ended lease](crate::guide::publishing#topics-and-exclusive-queues) on other brokers. The source creates the queue again
+    /// [ended lease](crate::guide::reference::publishing#topics-and-exclusive-queues) on other brokers. The source creates the queue again
     /// as soon as the name is free. From RabbitMQ 4.2 on, this may have to wait until all nodes of the cluster are up.
     ///
     /// Each instance of a service can take the first free queue of several:

@@ -130,7 +130,7 @@ impl ControlledClock {
     ///
     /// The clock stops at each deadline on the way and lets the woken tasks run. So a task that sleeps for 1 s three
     /// times in a row is done after `advance(3 s)`. The manual says how long it waits for
-    /// [your own tasks](crate::guide::testing#your-own-tasks).
+    /// [your own tasks](crate::guide::reference::testing#your-own-tasks).
     ///
     /// # Panics
     ///

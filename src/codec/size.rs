@@ -20,3 +20,11 @@ pub(crate) fn check_size(message: &Message, max: usize) -> Result<(), TooLarge> 
     let bytes = message.body().len();
     if bytes > max { Err(TooLarge { bytes, max }) } else { Ok(()) }
 }
+
+#[test]
+fn the_manual_has_the_default() {
+    crate::defaults_page::assert_row(&[
+        "`max_body_bytes` of a typed queue",
+        &format!("{} MiB", MAX_BYTES >> 20),
+    ]);
+}

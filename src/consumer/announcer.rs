@@ -119,7 +119,7 @@ impl<'a> Announcer<'a> {
                 reason = reason.name(),
                 ?lasted,
                 "{} is no longer throttled, and has stopped isolating suspect messages; a crash from now on may \
-                 be caused by any message (see `docs/poison_messages.md`)",
+                 be caused by any message (see `docs/reference/poison_messages.md`)",
                 Escaped(name)
             );
         }
@@ -138,7 +138,7 @@ impl<'a> Announcer<'a> {
         self.log(
             is_fault,
             reason,
-            &format!("{name} is throttled: {explanation} (see `docs/poison_messages.md`)"),
+            &format!("{name} is throttled: {explanation} (see `docs/reference/poison_messages.md`)"),
         );
     }
 
@@ -173,10 +173,12 @@ impl<'a> Announcer<'a> {
         }
         let (name, detail) = (self.name, &stall.detail);
         let text = match reason {
-            _ if !is_pause => format!("{name} is stalled and has made {stall} (see `docs/outages.md`)"),
+            _ if !is_pause => {
+                format!("{name} is stalled and has made {stall} (see `docs/reference/outages.md`)")
+            }
             StallReason::CircuitOpen => format!(
                 "{name} is paused: {detail}; it will resume by itself when a trial call succeeds (see \
-                 `docs/outages.md`)"
+                 `docs/reference/outages.md`)"
             ),
             StallReason::NotReady => {
                 format!("{name} is paused: {detail}; it will resume by itself when the service is ready")

@@ -26,7 +26,7 @@ use crate::message::Message;
 use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
 
-/// Runs a handler for [batches](crate::guide::batches) of messages, and settles each message by its result.
+/// Runs a handler for [batches](crate::guide::concurrency#batches) of messages, and settles each message by its result.
 ///
 /// A batch starts when it has 100 messages, or 100 ms after its first one arrived. Leases, retries, stalls and
 /// shutdowns work as with a [`QueueConsumer`](super::QueueConsumer).
@@ -149,3 +149,6 @@ impl<H, T> fmt::Debug for BatchConsumer<H, T> {
             .finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -131,7 +131,7 @@ impl ConsumerHandle {
         self.0.0.view().status
     }
 
-    /// Returns whether the consumer makes progress, and the reason if it [stalls](crate::guide::outages#stalls).
+    /// Returns whether the consumer makes progress, and the reason if it [stalls](crate::guide::reference::outages#stalls).
     ///
     /// A restart ends few stalls, so use [`liveness`](Self::liveness) for a probe.
     pub fn progress(&self) -> Progress {

@@ -42,7 +42,7 @@ pub enum StallReason {
     NotReady,
     /// A circuit breaker is open, or its trial has not ended.
     CircuitOpen,
-    /// Several messages keep failing, and none succeeds. This may be an [outage](crate::guide::outages).
+    /// Several messages keep failing, and none succeeds. This may be an [outage](crate::guide::reference::outages).
     SuspectedOutage,
     /// A message may be killing the process, and is handled alone.
     SuspectMessage,
@@ -58,7 +58,7 @@ pub enum StallReason {
     Requeued,
     /// Receiving or settling fails, or does not end.
     Source,
-    /// A [check of the source](crate::guide::connecting#changes-on-the-server) has found that it cannot get messages.
+    /// A [check of the source](crate::guide::reference::connecting#changes-on-the-server) has found that it cannot get messages.
     Blocked,
     /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not answer, or a user with a higher
     /// rate takes all its calls.

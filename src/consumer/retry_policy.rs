@@ -15,12 +15,12 @@ const UNLIMITED: u32 = u32::MAX;
 
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
 ///
-/// By default, a message is retried [for a day](Self::for_up_to), so that an outage dead-letters nothing. A policy does
-/// just what it says: with a short one, **an outage dead-letters every message that arrives during it**, unless a
+/// By default, a message is retried [for a day](Self::for_up_to), so that it outlasts most outages. A policy does
+/// just what it says: with a short one, **an outage dead-letters each message whose retries end during it**, unless a
 /// [`circuit_breaker`](super::QueueConsumer::circuit_breaker) pauses the consumer.
 ///
 /// A policy counts attempts, and on SQS and NATS, [each delivery](crate::guide::concepts#attempts) is one. A
-/// [limit of the queue](crate::guide::failures#limits-of-the-broker) can end the retries sooner. On BullMQ, a job's
+/// [limit of the queue](crate::guide::reference::retries#limits-of-the-broker) can end the retries sooner. On BullMQ, a job's
 /// `attempts` and `backoff` options override the policy.
 ///
 /// ```
@@ -191,4 +191,21 @@ fn the_rule_of_a_message_precedes_the_policy() {
     assert_eq!(delays(Some(2), Pause::None), [0, 0]);
     assert_eq!(delays(Some(5), Pause::OfConsumer), [1, 2, 4, 4, 4]);
     assert_eq!(delays(None, Pause::Backoff(Backoff::new(5 * second).with_jitter(0.0))), [5, 10, 20]);
+}
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    let policy = RetryPolicy::default();
+    let attempts = Vec::from_iter(1..policy.attempts());
+    for alike in attempts.chunk_by(|one, next| steps::delay(*one) == steps::delay(*next)) {
+        let range = match alike {
+            [first, .., last] => format!("{first} to {last}"),
+            _ => alike[0].to_string(),
+        };
+        assert_row(&[&range, &time(steps::delay(alike[0]))]);
+    }
+    assert_row(&[&policy.attempts().to_string(), "a redrive, as a dead letter"]);
+    assert_eq!(policy.delays, Delays::Steps);
 }

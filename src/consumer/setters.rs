@@ -28,7 +28,7 @@ macro_rules! setters {
             /// [`HandlerError::Timeout`](crate::HandlerError::Timeout). Its future is dropped at once, so only other tasks see that its
             /// [token](crate::Context::cancellation) is cancelled.
             ///
-            /// A call within this time is no [stall](crate::guide::outages#stalls), however long it takes.
+            /// A call within this time is no [stall](crate::guide::reference::outages#stalls), however long it takes.
             ///
             /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
             /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
@@ -54,7 +54,7 @@ macro_rules! setters {
             ///
             /// The time counts only while the consumer has nothing to handle, and its source is healthy. The consumer also keeps
             /// running while messages in the broker may still reach it. Retries that are due later, and the messages behind them,
-            /// [stay with the broker](crate::guide::shutdown#stop-when-the-queue-is-empty), and the
+            /// [stay with the broker](crate::guide::reference::shutdown#stop-when-the-queue-is-empty), and the
             /// [report](crate::consumer::ShutdownReport::remaining) counts them.
             pub fn stop_when_idle(mut self, duration: Duration) -> Self {
                 self.settings.idle_timeout = Some(duration);
@@ -64,7 +64,8 @@ macro_rules! setters {
             /// Sets how long a shutdown waits for handlers. Default: 10 s.
             ///
             /// Handlers that run longer are [cancelled](crate::Context::cancellation) and then dropped, and their messages are
-            /// requeued. These [further steps](crate::guide::shutdown) take at most 10 s more.
+            /// requeued. These [further steps](crate::guide::reference::shutdown) take at most 10 s more, apart from the count after
+            /// [`stop_when_idle`](Self::stop_when_idle).
             #[doc(alias("shutdown_timeout"))]
             pub fn drain_timeout(mut self, timeout: Duration) -> Self {
                 self.settings.drain_timeout = timeout;
@@ -82,9 +83,9 @@ macro_rules! setters {
                 self
             }
 
-            /// Counts each call of the handler toward a limit that [all its users share](crate::guide::limits#share-a-rate-limit).
+            /// Counts each call of the handler toward a limit that [all its users share](crate::guide::reference::limits#share-a-rate-limit).
             ///
-            /// Call it again to obey [several limits](crate::guide::limits#combine-limits). While the store of a limit is
+            /// Call it again to obey [several limits](crate::guide::reference::limits#combine-limits). While the store of a limit is
             /// unreachable, no call starts, and the consumer reports a stall. A [`rate_limit`](Self::rate_limit) applies in addition.
             pub fn shared_limit(mut self, limit: SharedLimit) -> Self {
                 self.settings.shared_limits.push(limit);
@@ -95,7 +96,7 @@ macro_rules! setters {
             /// [`header_key`](crate::consumer::header_key) takes the key from a header.
             ///
             /// A message that waits for its key occupies no worker, and keys take turns. The limit
-            /// [holds per process](crate::guide::limits#per-tenant-limits).
+            /// [holds per process](crate::guide::reference::limits#per-tenant-limits).
             /// A retry waits in the broker, and frees its key. To keep the order, use [`ordered_by`](Self::ordered_by) instead.
             #[doc(alias("max_concurrent_per_key"))]
             pub fn max_per_key<K: Into<String>>(
@@ -119,8 +120,8 @@ macro_rules! setters {
 
             /// Limits the number of messages that the consumer holds beyond one call for each worker. Default: 2,000.
             ///
-            /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. On a
-            /// [keyed RabbitMQ queue](crate::guide::brokers::rabbitmq#keyed-queues), this is the whole prefetch, and lowering it can
+            /// These messages are [prefetched](crate::guide::concurrency#prefetch), or wait for their key. On a
+            /// [keyed RabbitMQ queue](crate::guide::reference::rabbitmq#keyed-queues), this is the whole prefetch, and lowering it can
             /// reorder the queue.
             #[doc(alias("prefetch", "prefetch_count", "basic_qos"))]
             pub fn max_prefetch(mut self, messages: usize) -> Self {
@@ -128,7 +129,7 @@ macro_rules! setters {
                 self
             }
 
-            /// Stops [prefetching](crate::guide::prefetch#prefetch) while the consumer holds messages of this total size.
+            /// Stops [prefetching](crate::guide::concurrency#prefetch) while the consumer holds messages of this total size.
             /// Default: 64 MiB.
             ///
             /// Larger messages are still handled. A batch that exceeds this size starts at once.
@@ -164,7 +165,7 @@ macro_rules! setters {
             /// ```
             ///
             /// A message that waits for its key occupies no worker. The consumer reads past it, up to
-            /// [`max_prefetch`](Self::max_prefetch). A failed message [retries in place](crate::guide::ordering#within-one-process): it waits
+            /// [`max_prefetch`](Self::max_prefetch). A failed message [retries in place](crate::guide::reference::ordering#within-one-process): it waits
             /// in the process, and later messages of its key wait until it is acked or dead-lettered. A restart begins its attempts again.
             ///
             /// Several consumers of a queue do not wait for each other. A
@@ -213,7 +214,7 @@ macro_rules! setters {
             }
 
             /// Pauses the consumer while the circuit is open, for a dependency that
-            /// [needs rest](crate::guide::outages#circuit-breakers-and-readiness). Default: none.
+            /// [needs rest](crate::guide::reference::outages#circuit-breakers-and-readiness). Default: none.
             ///
             /// A batch is one call, which succeeds if one of its messages does.
             pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {

@@ -13,7 +13,7 @@ use crate::source::{Nack, Settlement};
 /// A message of a [`Deliveries`](super::Deliveries) stream.
 ///
 /// If it is dropped without a settlement, as when a loop ends with `?`, the message is requeued. One that has returned before is
-/// [postponed](crate::guide::from_a_client_loop#dropped-deliveries) instead, so that the loop gets past it.
+/// [postponed](crate::guide::reference::streams#dropped-deliveries) instead, so that the loop gets past it.
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
     /// `None` once the settlement has started, which consumes the delivery.
@@ -100,7 +100,7 @@ impl StreamDelivery {
     }
 
     /// Retries, dead-letters or requeues the message. No policy limits these retries, unlike those of
-    /// [`settle`](Self::settle), but the [broker can](crate::guide::failures#limits-of-the-broker). They are logged like
+    /// [`settle`](Self::settle), but the [broker can](crate::guide::reference::retries#limits-of-the-broker). They are logged like
     /// those of a consumer.
     ///
     /// The first 10 retries of a [`Nack::retry`] are immediate. Later ones wait for 1 s, 2 s, 4 s and so on, up to a minute. A

@@ -1,7 +1,13 @@
 //! RabbitMQ 4.3 or later, over AMQP 1.0.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp10://`. The
-//! [manual](crate::guide::brokers::amqp10) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::amqp10) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/amqp10.md")
+)]
 
 mod backend;
 mod binder;

@@ -1,7 +1,13 @@
 //! BullMQ queues, shared with Node.js producers and workers.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `bullmq://`. The
-//! [manual](crate::guide::brokers::bullmq) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::bullmq) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/bullmq.md")
+)]
 
 mod activity;
 mod backend;

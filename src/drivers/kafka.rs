@@ -1,7 +1,13 @@
 //! Apache Kafka.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `kafka://`. The
-//! [manual](crate::guide::brokers::kafka) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::kafka) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/kafka.md")
+)]
 
 mod activity;
 mod admin;

@@ -1,7 +1,7 @@
 //! An in-process broker for tests.
 //!
 //! Start with [`MemoryBroker`]. The manual shows how to [test a service](crate::guide::testing), and how to
-//! [imitate your production broker](crate::guide::brokers::memory#imitate-a-broker).
+//! [imitate your production broker](crate::guide::reference::memory#imitate-a-broker).
 
 mod arguments;
 mod backend;
@@ -149,7 +149,7 @@ impl MemoryBroker {
         store()
     }
 
-    /// Makes a new broker [imitate another one](crate::guide::brokers::memory#imitate-a-broker): it refuses the same requests, and counts attempts
+    /// Makes a new broker [imitate another one](crate::guide::reference::memory#imitate-a-broker): it refuses the same requests, and counts attempts
     /// in the same way.
     ///
     /// `broker` is `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq` or `sqs`. A scheme or a whole

@@ -1,7 +1,13 @@
 //! NATS JetStream.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `nats://`. The
-//! [manual](crate::guide::brokers::nats) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::nats) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/nats.md")
+)]
 
 mod activity;
 mod api;

@@ -1,7 +1,13 @@
 //! Queues in PostgreSQL tables.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `postgres://`. The
-//! [manual](crate::guide::brokers::postgres) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::postgres) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/postgres.md")
+)]
 
 mod announced;
 mod backend;
@@ -57,7 +63,7 @@ use crate::handler::Context;
 use crate::network::url::{invalid, split_scheme};
 use crate::precompiled::Precompiled;
 
-/// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](crate::guide::brokers::postgres#migrate) an older
+/// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](crate::guide::reference::postgres#migrate) an older
 /// one. It can run again.
 pub const SCHEMA: &str = migrations::SCRIPT;
 
@@ -111,7 +117,7 @@ impl Postgres {
 
     /// Reads a URL such as `postgres://user:password@host-1,host-2:5433/database?sslmode=require`.
     ///
-    /// Special characters are percent-encoded. The [manual](crate::guide::brokers::postgres#connect) describes the parameters. A text such as
+    /// Special characters are percent-encoded. The [manual](crate::guide::reference::postgres#connect) describes the parameters. A text such as
     /// `host=localhost user=me` is read as a [`Config`].
     ///
     /// # Errors
@@ -166,7 +172,7 @@ impl Postgres {
     ///
     /// `Invalid` for a wrong option, `Unauthorized` for a wrong login, and `NotFound` for a missing database, at once.
     /// `Disconnected` after 30 s, or at once if the connection cannot be encrypted. `Unsupported` if the schema is too old,
-    /// and this call could not [migrate](crate::guide::brokers::postgres#migrate) it.
+    /// and this call could not [migrate](crate::guide::reference::postgres#migrate) it.
     pub async fn connect(self) -> Result<Broker> {
         self.connect_boxed().await
     }

@@ -1,7 +1,13 @@
 //! RabbitMQ, over AMQP 0-9-1.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp://`. The
-//! [manual](crate::guide::brokers::rabbitmq) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::rabbitmq) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/rabbitmq.md")
+)]
 
 mod acks;
 mod backend;

@@ -1,7 +1,13 @@
 //! Redis Streams, on Redis or Valkey.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `redis://`. The
-//! [manual](crate::guide::brokers::redis) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::redis) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/redis.md")
+)]
 
 mod backend;
 mod browse;
@@ -50,7 +56,7 @@ const FORMS: Forms = Forms {
     plain: "write a URL such as `redis://user:password@host:6379/0`",
     sentinel: "write a URL such as `redis+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "rediss",
-    page: "docs/brokers/redis.md",
+    page: "docs/reference/redis.md",
 };
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
@@ -70,7 +76,7 @@ pub struct Redis {
 impl Redis {
     /// Uses the server at `redis://[user:password@]host[:port][/database]`. `rediss://` encrypts the connection.
     ///
-    /// In a cluster, one of its servers is enough. Takes all URLs of the [manual](crate::guide::brokers::redis#connect), and
+    /// In a cluster, one of its servers is enough. Takes all URLs of the [manual](crate::guide::reference::redis#connect), and
     /// `unix:///run/redis.sock?db=0&user=name&pass=password`.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), lease: None, ca_file: None }

@@ -1,7 +1,13 @@
 //! Durable queues in a SQLite file, without a server.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `sqlite://`. The
-//! [manual](crate::guide::brokers::sqlite) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::sqlite) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/sqlite.md")
+)]
 
 mod backend;
 mod keyed;

@@ -1,7 +1,13 @@
 //! Amazon SQS.
 //!
 //! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `sqs://`. The
-//! [manual](crate::guide::brokers::sqs) has an example, the URL parameters and the limits.
+//! [guide](crate::guide::brokers::sqs) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../../docs/reference/sqs.md")
+)]
 
 mod backend;
 mod browse;

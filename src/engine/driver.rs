@@ -16,7 +16,7 @@ pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
 pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Fetches and settles the messages of one queue, in batches. Each built-in broker implements it, and so does
-/// [a new one](crate::guide::writing_a_driver).
+/// [a new one](crate::guide::reference::writing_a_driver).
 ///
 /// **This contract may change in any minor release**, such as from 0.2 to 0.3.
 ///

@@ -44,7 +44,7 @@ impl<D: Driver> Shared<D> {
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
                 "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
                  (no message is lost); fix the cause, which is often a missing permission (see \
-                 `docs/existing_queues.md`)"
+                 `docs/reference/existing_queues.md`)"
             );
         }
         self.driver.set_in_use(&claim.token, false);

@@ -287,7 +287,7 @@ impl Context {
         self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
     }
 
-    /// Begins the [shutdown](crate::guide::shutdown) of the consumer, and returns at once. Does nothing without a consumer.
+    /// Begins the [shutdown](crate::guide::reference::shutdown) of the consumer, and returns at once. Does nothing without a consumer.
     ///
     /// No further call starts. This call goes on, and its result settles its message as usual.
     ///

@@ -20,7 +20,7 @@
 /// # }
 /// ```
 ///
-/// Implement it for a type of your own, such as the response of a handler that [also serves HTTP](crate::guide::http):
+/// Implement it for a type of your own, such as the response of a handler that [also serves HTTP](crate::guide::payloads#share-a-handler-with-http):
 ///
 /// ```
 /// struct Invoice {

@@ -15,7 +15,7 @@ type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 
 /// A handler with policies around it: validation, a concurrency limit, quick retries, a circuit breaker, a timeout.
 ///
-/// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::http) the handler
+/// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::payloads#share-a-handler-with-http) the handler
 /// with an HTTP route, put it into an `Arc`.
 ///
 /// ```

@@ -5,7 +5,7 @@ use super::{HeaderValue, Message};
 impl Message {
     pub(crate) const LATEST: &str = "windlass-latest";
 
-    /// Marks a job of which [only the latest](crate::guide::ordering#run-only-the-latest-message) for its
+    /// Marks a job of which [only the latest](crate::guide::reference::ordering#run-only-the-latest-message) for its
     /// [key](Self::with_key) matters, such as "index item 7".
     ///
     /// Its publish deletes the older marked messages that wait for the same key or for their delay, and have never been

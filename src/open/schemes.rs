@@ -38,7 +38,7 @@ pub(super) type Connect = Arc<dyn Fn(ConnectRequest) -> BoxFuture<'static, Resul
 /// # }
 /// ```
 ///
-/// The guide [writing a driver](crate::guide::writing_a_driver#the-url) has an example with a login.
+/// The guide [writing a driver](crate::guide::reference::writing_a_driver#the-url) has an example with a login.
 ///
 /// # Errors
 ///

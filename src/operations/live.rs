@@ -20,7 +20,7 @@
 //!
 //! Listing delivers no message, so consumers go on meanwhile. A [`Plan`] counts its messages first, and changes nothing
 //! until it runs. To delete, it needs a filter or [`all`](WaitingMessages::all). A broker that lacks an operation returns
-//! `Unsupported`, with the reason. [On call](crate::guide::on_call#the-live-queue) has a table.
+//! `Unsupported`, with the reason. [On call](crate::guide::reference::cli#the-live-queue) has a table.
 
 mod content;
 mod plan;
@@ -130,7 +130,7 @@ impl WaitingMessages {
     /// Selects the message with this id. Call it again to add another id, but pass a list to [`ids`](Self::ids).
     ///
     /// On NATS, an id also selects a message that was delivered and not acked, such as a
-    /// [poison message](crate::guide::poison_messages).
+    /// [poison message](crate::guide::reference::poison_messages).
     pub fn id(self, id: impl Into<String>) -> Self {
         self.ids([id])
     }

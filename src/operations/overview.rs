@@ -16,7 +16,7 @@
 //! ```
 //!
 //! An overview delivers no message, so it can be read as often as the broker can count. [`QueueMetrics`] turns it into
-//! gauges, and adds the throughput and the [verdict](crate::guide::on_call#verdicts) of each queue.
+//! gauges, and adds the throughput and the [verdict](crate::guide::reference::cli#verdicts) of each queue.
 
 mod counting;
 mod counts;
@@ -182,7 +182,7 @@ impl Overview {
     }
 
     /// Sets the time without an ack after which a queue with a backlog has the
-    /// [verdict](crate::guide::on_call#verdicts) `no_progress`. Default: 3 minutes.
+    /// [verdict](crate::guide::reference::cli#verdicts) `no_progress`. Default: 3 minutes.
     ///
     /// A broker cannot tell a long job from a handler that hangs, so set it above your longest job.
     pub fn stuck_after(self, time: Duration) -> Self {

@@ -183,20 +183,20 @@ pub(crate) fn announce(
             target: LOG, queue, id, crashes,
             "a possible poison message is about to run in isolation, and will be dead-lettered once it has \
              crashed the process {MAX_UNSETTLED} times; to dead-letter it sooner, set the environment variable \
-             `{POISON_IDS}` to its id (see `docs/poison_messages.md`)"
+             `{POISON_IDS}` to its id (see `docs/reference/poison_messages.md`)"
         ),
         Suspicion::Crashes(_) | Suspicion::Restarts => tracing::warn!(
             target: LOG, queue, id,
             "a possible poison message is about to run in isolation, because it was redelivered after many \
              restarts; if the process crashes now, set the environment variable `{POISON_IDS}` to the message's \
-             id to dead-letter it (see `docs/poison_messages.md`)"
+             id to dead-letter it (see `docs/reference/poison_messages.md`)"
         ),
         Suspicion::Uncounted => {
             let attempt = message.attempt();
             let text = format!(
                 "a possible poison message is about to run in isolation; if the process crashes now, set the \
                  environment variable `{POISON_IDS}` to the message's id to dead-letter it (see \
-                 `docs/poison_messages.md`)"
+                 `docs/reference/poison_messages.md`)"
             );
             // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
             if broker.exact_attempts {

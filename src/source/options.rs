@@ -127,7 +127,7 @@ impl SourceOptions {
     /// **A discarded message is lost.** That applies to every cause of a dead letter, such as a payload that cannot be
     /// decoded, or an outage that outlasts the retry policy. Each one is logged at `ERROR`. In the events, counts and
     /// metrics of a consumer, it is still a [`Nack::DeadLetter`](super::Nack::DeadLetter). See
-    /// [Discarding dead letters](crate::guide::existing_queues#discarding-dead-letters).
+    /// [Discarding dead letters](crate::guide::reference::existing_queues#discarding-dead-letters).
     ///
     /// A source refuses this option together with any other one for dead letters, and for a dead-letter queue.
     ///

@@ -3,7 +3,7 @@
 /// A risk of a RabbitMQ queue that another program has declared.
 ///
 /// A [`Broker`](crate::Broker) warns once of each kind, unless the source
-/// [accepts it](super::SourceOptions::with_accepted_risk). See [Risks](crate::guide::existing_queues#risks).
+/// [accepts it](super::SourceOptions::with_accepted_risk). See [Risks](crate::guide::reference::existing_queues#risks).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]

@@ -58,7 +58,7 @@ impl QueueSpec {
 
     /// Describes a queue whose `x-queue-type` is `quorum`.
     ///
-    /// Mind the [default delivery limit](crate::guide::brokers::rabbitmq#delivery-limits) of RabbitMQ 4.
+    /// Mind the [default delivery limit](crate::guide::reference::rabbitmq#delivery-limits) of RabbitMQ 4.
     pub fn quorum(name: impl Into<String>) -> Self {
         Self::new(name).argument(QUEUE_TYPE, "quorum")
     }

@@ -26,7 +26,7 @@ fn message(producer: &str, name: &str) -> Message {
 #[test]
 fn these_tests_have_each_line_of_the_guide() {
     let tested = include_str!("../support/producers.rs").replace(char::is_whitespace, "");
-    let guide = include_str!("../../docs/producers.md");
+    let guide = include_str!("../../docs/reference/producers.md");
     let lines = Vec::from_iter(guide.split("let router =").skip(1).filter_map(|rest| rest.split(';').next()));
     assert_eq!(lines.len(), 7);
     for line in lines {

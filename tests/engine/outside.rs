@@ -1,4 +1,4 @@
-//! The driver of `docs/writing_a_driver.md`, which uses only the public API, with the features of a built-in one.
+//! The driver of `docs/reference/writing_a_driver.md`, which uses only the public API, with the features of a built-in one.
 
 use bytes::Bytes;
 use windlass::codec::Raw;
@@ -18,7 +18,9 @@ fn replicas() -> [Broker; 2] {
 
 #[test]
 fn the_manual_shows_this_driver() {
-    assert!(include_str!("../../docs/writing_a_driver.md").contains(include_str!("outside/jobs.rs")));
+    assert!(
+        include_str!("../../docs/reference/writing_a_driver.md").contains(include_str!("outside/jobs.rs"))
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ const LAYERS: [&[&str]; 7] = [
         "clock",
         "codec",
         "connection",
+        "defaults_page",
         "error",
         "exporters",
         "message",

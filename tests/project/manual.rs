@@ -5,6 +5,7 @@
 use crate::markdown::{Link, Page, anchor, exists, files, read, split_anchor};
 
 const INDEX: &str = "docs/README.md";
+const MEASUREMENTS: [&str; 2] = ["docs/performance.md", "docs/reference/benchmarks.md"];
 const RUSTDOC_LINKS: &str = "src/guide/links.md";
 
 fn manual() -> Vec<Page> {
@@ -45,27 +46,26 @@ fn file_of(module: &str) -> String {
     }
 }
 
-/// Returns true if the file is the module `name`, or declares an item, a field or a variant of that name.
-fn declares(file: &str, name: &str) -> bool {
-    const KEYWORDS: [&str; 8] = ["pub", "async", "const", "fn", "struct", "enum", "trait", "type"];
-    file.ends_with(&format!("/{name}.rs"))
-        || read(file).lines().any(|line| {
-            let mut words = line.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_');
-            words.find(|word| !KEYWORDS.contains(word)) == Some(name)
-        })
-}
-
-fn has_doc_heading(file: &str, wanted: &str) -> bool {
-    read(file).lines().filter_map(|line| line.split_once(" # ")).any(|(_, heading)| anchor(heading) == wanted)
-}
-
-fn is_same_target(link: &Link, rustdoc_target: &str) -> bool {
+fn is_same_page(link: &Link, rustdoc_target: &str) -> bool {
     let (path, anchor) = split_anchor(rustdoc_target);
-    if let Some(module) = path.strip_prefix("crate::guide") {
-        return link.file == file_of(module) && link.anchor.as_deref() == anchor;
+    let file = path.strip_prefix("crate::guide").map(file_of);
+    file.as_ref() == Some(&link.file) && link.anchor.as_deref() == anchor
+}
+
+/// Returns the intra-doc link for a URL such as `source/enum.Nack.html#method.retry`.
+///
+/// `tests/run long package` checks that rustdoc writes such a page, with that anchor.
+fn item_of(url: &str) -> String {
+    let (page, anchor) = split_anchor(url);
+    let mut path = Vec::from_iter(["crate"].into_iter().chain(page.split('/')));
+    let file = path.pop().unwrap().trim_end_matches(".html");
+    path.extend(file.split_once('.').map(|(_kind, name)| name));
+    let path = path.join("::");
+    match anchor.map(|anchor| (anchor, anchor.split_once('.'))) {
+        None => path,
+        Some((_, Some((_kind, member)))) => format!("{path}::{member}"),
+        Some((heading, None)) => format!("{path}#{heading}"),
     }
-    let name = path.rsplit("::").next().unwrap();
-    declares(&link.file, name) && anchor.is_none_or(|anchor| has_doc_heading(&link.file, anchor))
 }
 
 #[test]
@@ -86,12 +86,17 @@ fn each_link_leads_to_a_file_and_a_section() {
 #[test]
 fn each_link_has_the_same_target_in_rustdoc() {
     let targets = Page::read(RUSTDOC_LINKS).definitions;
-    for Page { path, links, .. } in pages_in_rustdoc() {
+    for Page { path, links, api_links, .. } in pages_in_rustdoc() {
+        let target = |label: &str| {
+            let target = targets.get(label);
+            target.unwrap_or_else(|| panic!("{path}: {RUSTDOC_LINKS} does not define the label {label:?}"))
+        };
         for link in links.iter().filter(|link| link.file != path) {
-            let target = targets.get(&link.label);
-            let target = target
-                .unwrap_or_else(|| panic!("{path}: {link:?} needs a label that {RUSTDOC_LINKS} defines"));
-            assert!(is_same_target(link, target), "{path}: {link:?} leads to {target} in rustdoc");
+            let target = target(&link.label);
+            assert!(is_same_page(link, target), "{path}: {link:?} leads to {target} in rustdoc");
+        }
+        for (label, url) in &api_links {
+            assert_eq!(item_of(url), target(label).trim_end_matches('!'), "{path}: {label}");
         }
     }
 }
@@ -99,10 +104,10 @@ fn each_link_has_the_same_target_in_rustdoc() {
 #[test]
 fn each_label_is_used() {
     let mut unused_in_rustdoc = Page::read(RUSTDOC_LINKS).definitions;
-    for Page { path, links, definitions: mut unused, .. } in pages_in_rustdoc() {
-        for link in links {
-            unused.remove(&link.label);
-            unused_in_rustdoc.remove(&link.label);
+    for Page { path, links, api_links, definitions: mut unused, .. } in pages_in_rustdoc() {
+        for label in links.iter().map(|link| &link.label).chain(api_links.keys()) {
+            unused.remove(label);
+            unused_in_rustdoc.remove(label);
         }
         assert!(unused.is_empty(), "remove {unused:?} from {path}");
     }
@@ -147,5 +152,38 @@ fn each_example_is_compiled_as_the_reader_sees_it() {
                 "{path} has a test without `test_harness`"
             );
         }
+    }
+}
+
+#[test]
+fn only_the_upgrade_page_names_a_version_of_windlass_or_a_commit() {
+    let is_release =
+        |word: &str| ["0.1", "0.2"].contains(&word) || word.starts_with("0.1.") || word.starts_with("0.2.");
+    let is_commit = |word: &str| {
+        let has_both = word.contains(char::is_numeric) && word.contains(char::is_alphabetic);
+        (7..=8).contains(&word.len()) && word.chars().all(|c| c.is_ascii_hexdigit()) && has_both
+    };
+    for path in files("docs", ".md").into_iter().chain(["README.md".into()]) {
+        let text = read(&path);
+        // The figures in a table of measurements look like versions.
+        let lines = text.lines().filter(|line| !line.starts_with('|') || !MEASUREMENTS.contains(&&*path));
+        let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '.'));
+        let found = Vec::from_iter(
+            words.map(|word| word.trim_end_matches('.')).filter(|word| is_release(word) || is_commit(word)),
+        );
+        assert!(path == "docs/upgrading.md" || found.is_empty(), "{path} names {found:?}");
+    }
+}
+
+#[test]
+fn each_symptom_is_headed_by_words_that_windlass_prints() {
+    // A backslash at the end of a line continues a string literal.
+    let joined = |file: &String| String::from_iter(read(file).split("\\\n").map(str::trim_start));
+    let sources = Vec::from_iter(files("src", ".rs").iter().map(joined));
+    let page = read("docs/troubleshooting.md");
+    let headings = Vec::from_iter(page.lines().filter_map(|line| line.strip_prefix("### ")));
+    assert!(headings.len() > 10);
+    for words in headings.iter().map(|heading| heading.trim_matches('`').trim()) {
+        assert!(sources.iter().any(|source| source.contains(words)), "windlass does not print {words:?}");
     }
 }

@@ -8,6 +8,9 @@ use pulldown_cmark::{BrokenLink, CodeBlockKind, Event, Options, Parser, Tag, Tag
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
+/// The start of each link to the API documentation.
+const API: &str = "https://docs.rs/windlass/latest/windlass/";
+
 pub(crate) fn read(path: &str) -> String {
     fs::read_to_string(Path::new(ROOT).join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
@@ -36,6 +39,8 @@ pub(crate) struct Page {
     pub(crate) anchors: Vec<String>,
     /// Does not include URLs.
     pub(crate) links: Vec<Link>,
+    /// The URL of each label that leads to the API documentation, without [`API`].
+    pub(crate) api_links: BTreeMap<String, String>,
     /// The target of each label.
     pub(crate) definitions: BTreeMap<String, String>,
     pub(crate) undefined_labels: Vec<String>,
@@ -78,6 +83,9 @@ impl Page {
                     if !dest_url.contains("://") =>
                 {
                     page.links.push(Link::new(path, id, dest_url));
+                }
+                Tag::Link { dest_url, id, .. } if let Some(path) = dest_url.strip_prefix(API) => {
+                    page.api_links.insert(id.to_string(), path.into());
                 }
                 Tag::CodeBlock(CodeBlockKind::Fenced(attributes)) if attributes.starts_with("rust") => {
                     let code = text_until(tag.to_end(), &mut parser);

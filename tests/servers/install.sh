@@ -76,7 +76,7 @@ from_debian() {
 # check_series SERIES TEXT: warns if TEXT names another series, because Debian testing moves on.
 check_series() {
     echo "$2"
-    [[ $2 == *[-v]"$1".* ]] || echo "$0: Debian has $2 in place of $1; update this script and the README"
+    [[ $2 == *[-v]"$1".* ]] || echo "$0: Debian has $2 in place of $1; update this script and the manual"
 }
 
 # Prints the search path for the libraries that `from_debian` has unpacked in a folder.

@@ -1,4 +1,4 @@
-//! Runs the fixed handlers of `docs/once.md` in crash tests. Its doctests run only the first, faulty one.
+//! Runs the fixed handlers of `docs/idempotency.md` in crash tests. Its doctests run only the first, faulty one.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +11,7 @@ use windlass::{Broker, Context, QueueConsumer};
 
 use crate::support::sized;
 
-const GUIDE: &str = include_str!("../../docs/once.md");
+const GUIDE: &str = include_str!("../../docs/idempotency.md");
 
 type Charge = fn(&Transaction<'_>, i64, &Context) -> anyhow::Result<()>;
 

@@ -110,7 +110,7 @@ async fn a_file_without_the_table_of_keys_names_the_migration() {
 #[tokio::test]
 async fn the_query_of_the_guide_tells_a_duplicate() {
     let (file, _broker) = set_up().await;
-    let mut guide = include_str!("../../docs/brokers/sqlite.md").lines();
+    let mut guide = include_str!("../../docs/reference/sqlite.md").lines();
     let query = guide.find(|line| line.contains("max(number)")).unwrap();
     for is_duplicate in [false, true] {
         let before: i64 = file.select(query);

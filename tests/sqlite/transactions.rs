@@ -117,7 +117,7 @@ async fn a_kind_outside_the_headers_is_dead_lettered_and_logged() {
 #[tokio::test]
 async fn the_statement_of_the_guide_sets_a_kind() {
     let (file, broker) = set_up().await;
-    let mut guide = include_str!("../../docs/brokers/sqlite.md").lines();
+    let mut guide = include_str!("../../docs/reference/sqlite.md").lines();
     let insert = guide.find(|line| line.starts_with("INSERT") && line.contains("windlass-kind")).unwrap();
     file.connect().execute(insert, ("orders", "lamp")).unwrap();
     let message = receive(&broker.source("orders").await.unwrap()).await.message;

@@ -13,7 +13,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
 
 /// # Pauses
 impl SharedLimit {
-    /// [Pauses](crate::guide::limits#obey-retry-after) the limit in all processes, for example for the `Retry-After` of a
+    /// [Pauses](crate::guide::reference::limits#obey-retry-after) the limit in all processes, for example for the `Retry-After` of a
     /// service. Returns the time until the pause ends.
     ///
     /// The pause takes effect within 500 ms, and outlasts a restart. It never shortens an earlier one. A `duration` of more

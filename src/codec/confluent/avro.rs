@@ -1,6 +1,6 @@
 //! The codec for Avro with a schema in the registry.
 //!
-//! `docs/architecture.md` says why this is neither apache-avro nor serde_avro_fast.
+//! `docs/reference/design.md` says why this is neither apache-avro nor serde_avro_fast.
 
 mod decimal;
 mod float;

@@ -1,6 +1,6 @@
 //! The client of the registry's API. Every call is bounded in time and size, and no error contains a secret.
 //!
-//! `docs/architecture.md` says why this is not schema_registry_converter.
+//! `docs/reference/design.md` says why this is not schema_registry_converter.
 
 use std::collections::HashSet;
 use std::sync::Arc;

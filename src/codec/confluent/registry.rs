@@ -31,7 +31,7 @@ use crate::clock::{Clock, SystemClock};
 /// | is unreachable, too slow or overloaded, refuses the login, or is not at this URL | is postponed until the registry works, and keeps its attempt |
 /// | does not have the schema, which a replica can get late | is [retried](crate::codec#errors), and then dead-lettered |
 ///
-/// Both count like failures of the handler toward a [stall](crate::guide::outages#stalls) or a circuit breaker.
+/// Both count like failures of the handler toward a [stall](crate::guide::reference::outages#stalls) or a circuit breaker.
 ///
 /// A failure is remembered for a second. After a timeout, only one record at a time waits for the registry, so that
 /// the other workers stay free. [`Codec::decode`](crate::codec::Codec::decode) cannot wait: it returns `NotFound` until

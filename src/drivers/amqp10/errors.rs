@@ -64,7 +64,7 @@ pub(super) fn ended(reason: Option<&definitions::Error>) -> Error {
 
 /// Returns the error for a missing permission.
 pub(super) fn forbidden(text: &str) -> Error {
-    let text = format!("{text}; see the permissions in `docs/brokers/amqp10.md`");
+    let text = format!("{text}; see the permissions in `docs/reference/amqp10.md`");
     Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false).for_missing_permission()
 }
 

@@ -76,3 +76,14 @@ impl Options {
         self.endpoint.tls.as_ref().map(|tls| Encryption::load(tls, Trust::FileAndSystem)).transpose()
     }
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::connection::Settings;
+    use crate::defaults_page::{assert_row, time};
+
+    let options = Options::new(Endpoint::new(Settings::new("amqp10://host")).unwrap()).unwrap();
+    assert_row(&["AMQP 1.0", &time(options.publish_limit), "none"]);
+    assert_row(&["AMQP 1.0", "`heartbeat`", &time(options.heartbeat)]);
+    assert_row(&["AMQP 1.0", "`connection_timeout`", &time(options.connect_limit)]);
+}

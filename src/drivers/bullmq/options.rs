@@ -10,7 +10,7 @@ const FORMS: Forms = Forms {
     plain: "write a URL such as `bullmq://user:password@host:6379/0`",
     sentinel: "write a URL such as `bullmq+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "bullmqs",
-    page: "docs/brokers/bullmq.md",
+    page: "docs/reference/bullmq.md",
 };
 
 /// The settings that Redis itself does not need.

@@ -82,7 +82,7 @@ impl Queue {
     pub(super) fn explain(&self, error: Error) -> Error {
         let error = match Reply::of(&error) {
             Some(reply) if reply.is_denial() => {
-                let text = format!("{reply}; see the permissions in `docs/brokers/bullmq.md`");
+                let text = format!("{reply}; see the permissions in `docs/reference/bullmq.md`");
                 error.with_message(text).with_context("keys", self.key("*"))
             }
             Some(reply) if reply.has(&["WRONGTYPE"]) => error.with_message(

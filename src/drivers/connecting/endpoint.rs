@@ -180,3 +180,10 @@ fn settings_override_the_url() {
     assert_eq!((endpoint.lease, endpoint.url.parameters.len()), (Some(Duration::from_millis(2)), 1));
     assert!(endpoint.tls.is_some());
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["any", "`startup_timeout_ms`", &time(STARTUP_LIMIT)]);
+}

@@ -286,7 +286,7 @@ fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item
             role == Role::Retries
                 && (size.is_some() || age.is_some_and(|age| age <= LONGEST_DELAY.as_millis() as i64)),
             "Kafka may delete pending retries, because the retry topic's retention is too low; set its \
-             `retention.ms` to 30 days and its `retention.bytes` to -1 (see `docs/brokers/kafka.md`)",
+             `retention.ms` to 30 days and its `retention.bytes` to -1 (see `docs/reference/kafka.md`)",
         ),
     ];
     risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk))

@@ -92,7 +92,7 @@ impl<'a> Request<'a> {
             )),
             Code::PolicyViolation | Code::InvalidConfig => refused(format!(
                 "the cluster's topic policy rejected the settings for {topic:?}; create the topic with \
-                 Kafka's own tools, which show the violated rule (see `docs/brokers/kafka.md`)"
+                 Kafka's own tools, which show the violated rule (see `docs/reference/kafka.md`)"
             )),
             Code::InvalidReplicationFactor => refused(format!(
                 "the cluster rejected the replication factor for the topic {topic:?}; start any brokers that \
@@ -136,7 +136,7 @@ impl<'a> Request<'a> {
 
 /// The end of the error for a missing retry or dead-letter topic.
 pub(super) const CREATION_FIX: &str = "; to create it, use `create_queue` or `windlass create` on the main topic, with \
-     `group` in the URL (see `docs/brokers/kafka.md`)";
+     `group` in the URL (see `docs/reference/kafka.md`)";
 
 fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     let purpose = match role {

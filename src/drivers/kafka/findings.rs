@@ -107,7 +107,7 @@ fn describe_corruption(
 ) -> Option<String> {
     Some(format!(
         "partition {partition} of topic {:?} has stopped at offset {}, because a record batch is corrupt: {}; \
-         make an intact replica the leader, or skip the batch (see `docs/brokers/kafka.md`)",
+         make an intact replica the leader, or skip the batch (see `docs/reference/kafka.md`)",
         topic.name, batch.offset, batch.reason
     ))
 }

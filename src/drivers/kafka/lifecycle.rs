@@ -120,7 +120,7 @@ impl Lifecycle<'_> {
                 target: LOG, topic, error = %Escaped(Chain(&error)),
                 "consumers in programs that do not call `create_keyed_queue` may not keep the order of this topic, \
                  because its marker topic is missing or hidden; create the marker, and grant `Describe` on it (see \
-                 `docs/brokers/kafka.md`)"
+                 `docs/reference/kafka.md`)"
             );
         }
         Ok(())

@@ -491,7 +491,7 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
         };
         url.take(&name);
     }
-    url.refuse_unknown("docs/brokers/kafka.md")
+    url.refuse_unknown("docs/reference/kafka.md")
 }
 
 #[test]
@@ -509,4 +509,21 @@ fn the_wait_for_handlers_ends_before_that_of_the_group() {
     assert_eq!(fit(Some(55), Some("60000")), Some((55, Some(60))));
     assert_eq!(fit(Some(600), Some("60000")), None);
     assert_eq!(fit(None, Some("6000")), Some((3, Some(6))));
+}
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::connection::Settings;
+    use crate::defaults_page::{assert_row, time};
+
+    let options = Options::take(&mut Endpoint::new(Settings::new("kafka://host")).unwrap()).unwrap();
+    assert_row(&["Kafka", &time(options.publish_limit), "none"]);
+    assert_row(&["Kafka", "`session.timeout.ms`", &time(SESSION_TIMEOUT)]);
+    assert_row(&["Kafka", "`revoke_timeout_ms`", &time(options.revoke_limit)]);
+    assert_row(&["Kafka", "`commit_interval_ms`", &time(options.commit_interval)]);
+    assert_row(&["Kafka", "`max_members`", &options.max_members.to_string()]);
+    assert_row(&["Kafka", &format!("`{REFRESH}`"), &time(REFRESH_INTERVAL)]);
+    for name in ["connections.max.idle.ms", "linger.ms", "message.max.bytes", "reconnect.backoff.max.ms"] {
+        assert_row(&["Kafka", &format!("`{name}`"), options.publisher().get(name).unwrap()]);
+    }
 }

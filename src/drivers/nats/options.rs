@@ -67,7 +67,7 @@ impl Options {
         let connection_name = url.take("connection_name").unwrap_or_else(|| "windlass".into());
         let replicas = url.take_as("replicas", "a number from 1 to 5")?;
         let max_bytes = url.take_as("max_bytes", "a number above 0")?;
-        url.refuse_unknown("docs/brokers/nats.md")?;
+        url.refuse_unknown("docs/reference/nats.md")?;
         if tls_first || url.scheme == "tls" {
             endpoint.encrypt(Tls::default());
         }

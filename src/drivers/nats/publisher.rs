@@ -429,3 +429,10 @@ fn weight(message: &Message) -> u32 {
 fn found_no_stream(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || Refusal::is(error, &[Refusal::OTHER_STREAM])
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["NATS", &time(DEFAULT_LIMIT), &time(super::queues::DEFAULT_LEASE)]);
+}

@@ -30,7 +30,7 @@ pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Res
             tracing::warn!(
                 target: LOG, queue = request.queue, stream = STREAM, error = %Escaped(Chain(&error)),
                 "failed to store the first start of a schedule, so a tick that all replicas have missed will not \
-                 run; see the permissions in `docs/brokers/nats.md`"
+                 run; see the permissions in `docs/reference/nats.md`"
             );
             request.now
         }

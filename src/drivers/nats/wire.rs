@@ -1,6 +1,6 @@
 //! The client protocol of NATS, as bytes.
 //!
-//! Headers and subjects stay bytes, so no message can end the connection. `docs/architecture.md` says why this is not async-nats.
+//! Headers and subjects stay bytes, so no message can end the connection. `docs/reference/design.md` says why this is not async-nats.
 
 use std::str::FromStr;
 

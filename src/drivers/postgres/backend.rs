@@ -324,3 +324,10 @@ impl Backend for PostgresBackend {
         })
     }
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["PostgreSQL", &time(LIMIT), &time(LEASE)]);
+}

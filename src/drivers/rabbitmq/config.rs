@@ -335,3 +335,17 @@ mod tests {
         assert_eq!(read(&of_kubernetes).unwrap(), Config::default());
     }
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    let config = Config::default();
+    assert_row(&["RabbitMQ", &time(Duration::from_millis(config.publish_timeout_ms)), "none"]);
+    assert_row(&["RabbitMQ", "`heartbeat`", &time(Duration::from_secs(config.heartbeat_seconds.into()))]);
+    assert_row(&[
+        "RabbitMQ",
+        "`connection_timeout`",
+        &time(Duration::from_millis(config.connect_timeout_ms)),
+    ]);
+}

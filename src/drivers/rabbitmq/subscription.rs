@@ -415,7 +415,7 @@ impl Subscription {
             tracing::warn!(
                 target: LOG, queue = self.queue,
                 "windlass cannot read the queue's delivery limit; if the limit is low, a few crashes can make the \
-                 broker drop healthy messages, so make sure that it is above 5 (see `docs/brokers/rabbitmq.md`)"
+                 broker drop healthy messages, so make sure that it is above 5 (see `docs/reference/rabbitmq.md`)"
             )
         });
     }

@@ -18,7 +18,7 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
         tracing::warn!(
             target: LOG, queue = name, group, first,
             "the consumer group has skipped some stream entries, so they will not be delivered; to deliver \
-             them, move the group back with `XGROUP SETID` (see `docs/brokers/redis.md`)"
+             them, move the group back with `XGROUP SETID` (see `docs/reference/redis.md`)"
         );
     }
     if let Some(consumer) = deleted {
@@ -26,7 +26,7 @@ pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropp
             target: LOG, queue = name, group, consumer,
             "messages that were pending in a crashed process may never be redelivered, because its consumer was \
              deleted from the group; do not run `XGROUP DELCONSUMER` on windlass's consumers (see \
-             `docs/brokers/redis.md`)"
+             `docs/reference/redis.md`)"
         );
     }
     match problem.as_deref().map(Reply::new) {

@@ -1,6 +1,6 @@
 //! Names the keys of a queue. They have the same hash tag, because a script can use only one slot of a cluster.
 //!
-//! `docs/brokers/redis.md` lists the keys.
+//! `docs/reference/redis.md` lists the keys.
 
 use std::collections::BTreeSet;
 

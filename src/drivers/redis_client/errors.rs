@@ -54,7 +54,7 @@ impl Reply {
         let new = |kind| Error::new(kind, operation);
         let lasting = |text: &str| new(ErrorKind::Refused).with_transient(false).with_message(text);
         let error = if self.is_denial() {
-            lasting(&format!("{self}; see the permissions in `docs/brokers/redis.md`"))
+            lasting(&format!("{self}; see the permissions in `docs/reference/redis.md`"))
                 .for_missing_permission()
         } else if self.has(&["WRONGPASS", "NOAUTH", "DENIED"]) {
             new(ErrorKind::Unauthorized)

@@ -197,3 +197,10 @@ fn take_login(url: &mut Url) -> bool {
 fn is_ignored(name: &str) -> bool {
     IGNORED.iter().flat_map(|names| names.split(' ')).any(|ignored| ignored == name)
 }
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["Redis and BullMQ", &time(super::session::LIMIT), &time(DEFAULT_LEASE)]);
+}

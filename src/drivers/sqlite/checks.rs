@@ -37,7 +37,7 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
             target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
             "this SQLite version has a bug that can lose commits when another connection checkpoints the \
              WAL; upgrade `libsqlite3-sys` to get SQLite 3.51.3 or later (for a workaround, see \
-             `docs/brokers/sqlite.md`)",
+             `docs/reference/sqlite.md`)",
         );
     }
 }

@@ -93,7 +93,7 @@ impl Options {
             Some("true") => true,
             Some(_) => return Err(wrong_value("single_host", "`true` or `false`")),
         };
-        url.refuse_unknown("docs/brokers/sqlite.md")?;
+        url.refuse_unknown("docs/reference/sqlite.md")?;
         let path = match mode {
             Mode::Memory => ":memory:".into(),
             _ if url.path.is_empty() => {
@@ -166,4 +166,11 @@ mod tests {
             assert!(text.contains(fix) && !text.contains("secret"), "{url}: {text}");
         }
     }
+}
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["SQLite", &time(LOCK_LIMIT), &time(LEASE)]);
 }

@@ -105,7 +105,7 @@ fn not_found(operation: &'static str, queue: &str, code: &str, message: Option<&
     };
     let text = format!(
         "queue \"{queue}\" is missing or hidden ({code}: {}); if it exists, allow `sqs:GetQueueUrl` on it, and \
-         the other actions in `docs/brokers/sqs.md`",
+         the other actions in `docs/reference/sqs.md`",
         without_identity(message)
     );
     Error::new(ErrorKind::NotFound, operation).with_message(text).for_missing_permission()
@@ -127,7 +127,7 @@ fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str
         "ExpiredToken" => (Unauthorized, true, "; renew the credentials"),
         "RequestExpired" => (Unauthorized, true, "; check the system clock"),
         "AccessDenied" | "NotAuthorized" | "OptInRequired" => {
-            (Refused, false, "; see `docs/brokers/sqs.md` for the permissions")
+            (Refused, false, "; see `docs/reference/sqs.md` for the permissions")
         }
         "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
         "OverLimit" => (Refused, true, "; too many messages may be in flight or waiting for a retry"),

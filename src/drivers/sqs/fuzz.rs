@@ -16,7 +16,7 @@ pub(crate) const MESSAGE: Parser = Parser { check, samples, extremes };
 pub(crate) fn options(mut endpoint: Endpoint) -> Result<()> {
     region(&endpoint.url)?;
     address(&mut endpoint)?;
-    endpoint.url.refuse_unknown("docs/brokers/sqs.md")
+    endpoint.url.refuse_unknown("docs/reference/sqs.md")
 }
 
 /// Any published body is read back. Any text becomes a message, also if it should be an envelope.

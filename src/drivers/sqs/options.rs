@@ -57,7 +57,7 @@ impl Sqs {
         self
     }
 
-    /// Sends headers as [message attributes](crate::guide::brokers::sqs#stored-format), for other programs. Default: false.
+    /// Sends headers as [message attributes](crate::guide::reference::sqs#stored-format), for other programs. Default: false.
     pub fn native_attributes(mut self, on: bool) -> Self {
         self.features.native_attributes = on;
         self
@@ -70,7 +70,7 @@ impl Sqs {
         self
     }
 
-    /// Lets idle sources wait for 20 s in each receive, instead of 2 s. Default: true. See [Requests](crate::guide::brokers::sqs#requests).
+    /// Lets idle sources wait for 20 s in each receive, instead of 2 s. Default: true. See [Requests](crate::guide::reference::sqs#requests).
     pub fn long_polls(mut self, on: bool) -> Self {
         self.features.only_short_polls = !on;
         self
@@ -132,7 +132,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
 async fn load_config(endpoint: &mut Endpoint) -> Result<SdkConfig> {
     let (region, address, profile) =
         (region(&endpoint.url)?, address(endpoint)?, endpoint.url.take("profile"));
-    endpoint.url.refuse_unknown("docs/brokers/sqs.md")?;
+    endpoint.url.refuse_unknown("docs/reference/sqs.md")?;
     let requested = endpoint.tls.take();
     let bundle = Tls { ca_file: ca_bundle(profile.as_deref()).await?, ..Tls::default() };
     let http = http::for_credentials(endpoint.tls.insert(requested.clone().unwrap_or_default().or(bundle)))?;
@@ -251,4 +251,11 @@ fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+#[test]
+fn the_manual_has_the_defaults() {
+    use crate::defaults_page::{assert_row, time};
+
+    assert_row(&["SQS", &time(LIMIT), &time(Sqs::new(SdkConfig::builder().build()).lease())]);
 }

@@ -96,7 +96,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 /// | `windlass_queue_oldest_retry_age_seconds` | [`Counts::oldest_retry`] |
 /// | `windlass_queue_has_consumers` | [`Counts::has_consumers`] |
 /// | `windlass_queue_in_per_second`, `windlass_queue_out_per_second`, `windlass_queue_dead_per_second` | the approximate rates of the last minute, from the second scrape on: new and redriven messages, those that have left the queue, and the dead letters among those |
-/// | `windlass_queue_verdict` | 1, with the [name](crate::guide::on_call#verdicts) in the label `verdict` |
+/// | `windlass_queue_verdict` | 1, with the [name](crate::guide::reference::cli#verdicts) in the label `verdict` |
 /// | `windlass_queue_accuracy` | 1, with the [`accuracy`](Count::accuracy) for each `state`: `ready`, `delayed`, `in_flight` and `dead` |
 ///
 /// Each has the label `system`, such as `redis`. Those of a queue also have `queue`, and `group` unless it is the default one.

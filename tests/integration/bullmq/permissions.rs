@@ -13,7 +13,7 @@ use crate::{Shop, ack_next, counts, end_leases, plain, run, with_queue};
 /// Returns the rules in these rows of the manual's table, and those for all tasks.
 pub(crate) fn rules(tasks: &[&str]) -> String {
     let row = |task: &&str| {
-        let mut lines = include_str!("../../../docs/brokers/bullmq.md").lines();
+        let mut lines = include_str!("../../../docs/reference/bullmq.md").lines();
         lines.find(|line| line.starts_with(&format!("| {task}"))).unwrap().rsplit('`').nth(1).unwrap()
     };
     ["all tasks"].iter().chain(tasks).map(row).collect::<Vec<_>>().join(" ").replace("emails", "orders")
@@ -100,7 +100,7 @@ async fn a_child_stays_if_the_queue_of_its_parent_is_forbidden() {
     shop.node.run(add).await;
     let source = user(&shop.server, "worker", &rules(&CONSUME)).await.source("orders").await.unwrap();
     let error = source.ack(receive(&source).await.receipt).await.unwrap_err();
-    assert!(error.to_string().contains("`docs/brokers/bullmq.md`"), "{error}");
+    assert!(error.to_string().contains("`docs/reference/bullmq.md`"), "{error}");
     run::<()>(&plain(&shop.server).await, "ACL SETUSER worker ~bull:reports:*").await;
     ack_next(&source).await;
     assert_eq!(shop.broker.stats("reports").await.unwrap().ready, 1);

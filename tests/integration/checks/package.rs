@@ -1,4 +1,5 @@
-//! Follows the README in a project outside the checkout: adds windlass, and runs the program of the README.
+//! Checks the package for the registry, and follows the README in a project outside the checkout: adds windlass, and runs the
+//! program of the README.
 //!
 //! The project starts with the lock file of windlass, so cargo needs no registry.
 
@@ -9,9 +10,12 @@ use std::{env, fs};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::support::bounded;
-use crate::{CHECKOUT, read_toml};
+use crate::{CHECKOUT, read_files, read_toml};
 
 const README: &str = include_str!("../../../README.md");
+
+/// The start of each link to the API documentation.
+const API: &str = "https://docs.rs/windlass/latest/windlass/";
 
 /// The place of windlass in the commands of the README.
 const PATH_OPTION: &str = "--path ../windlass";
@@ -100,16 +104,40 @@ fn run(command: &mut Command) -> String {
 
 async fn build_from_the_package() {
     let workshop = Workshop::new("package");
-    run(workshop.cargo("package --offline --locked --allow-dirty --no-verify").current_dir(CHECKOUT));
+    run(workshop.cargo("package --offline --locked --allow-dirty").current_dir(CHECKOUT));
     let manifest = read_toml("Cargo.toml");
     let version = manifest["package"]["version"].as_str().unwrap();
     let package = target().join(format!("package/windlass-{version}.crate"));
     let unpacked = workshop.0.join("windlass");
     fs::create_dir(&unpacked).unwrap();
-    run(Command::new("tar").arg("-xzf").arg(package).arg("--strip-components=1").current_dir(unpacked));
-    assert!(workshop.0.join("windlass/docs/brokers/sqlite.md").exists(), "the package lacks the manual");
+    run(Command::new("tar").arg("-xzf").arg(package).arg("--strip-components=1").current_dir(&unpacked));
+    for unneeded in ["tests", "benches", "CONTRIBUTING.md"] {
+        assert!(!unpacked.join(unneeded).exists(), "the package has {unneeded}");
+    }
     workshop.add_dependencies(PATH_OPTION);
     workshop.check_program().await;
+
+    // docs.rs has a nightly compiler, and sets this `cfg` and this variable.
+    let mut doc = workshop.cargo("doc --offline --lib --no-deps --all-features");
+    doc.env("RUSTC_BOOTSTRAP", "windlass")
+        .env("RUSTDOCFLAGS", "--cfg docsrs -D warnings")
+        .env("DOCS_RS", "1");
+    run(doc.current_dir(&unpacked));
+    check_api_links(&target().join("doc/windlass"));
+}
+
+/// Checks that each link from the manual to docs.rs has its page and its anchor in this output of rustdoc.
+fn check_api_links(documentation: &Path) {
+    let pages = read_files("docs", "md");
+    let links =
+        Vec::from_iter(pages.iter().flat_map(|page| page.lines()).filter_map(|line| line.split_once(API)));
+    assert!(links.len() > 100);
+    for (_, url) in links {
+        let (file, anchor) = url.split_once('#').unwrap_or((url, "main-content"));
+        let html =
+            fs::read_to_string(documentation.join(file)).unwrap_or_else(|error| panic!("{url}: {error}"));
+        assert!(html.contains(&format!("id=\"{anchor}\"")), "{url} has no such anchor");
+    }
 }
 
 async fn build_from_git() {

@@ -349,7 +349,7 @@ async fn a_user_with_the_permissions_of_the_last_release_loses_nothing_and_gets_
     queue.until_counts(2, 0).await;
 }
 
-/// `docs/from_lapin.md` describes this entry.
+/// `docs/reference/rabbitmq.md` describes this entry.
 #[tokio::test]
 async fn another_client_sees_only_the_last_wait_in_the_history_of_a_retry() {
     let (node, broker) = broker_with("billing").await;

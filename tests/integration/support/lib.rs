@@ -57,5 +57,5 @@ pub fn skip(reason: &str) {
 
 /// Compiles the examples of a page whose dependencies would slow down `cargo test`.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/production.md")]
+#[doc = include_str!("../../../docs/reference/deployment.md")]
 pub struct Production;

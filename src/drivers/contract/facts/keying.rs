@@ -53,7 +53,7 @@ impl Keying {
         let text = match self {
             Self::Partitions => {
                 "a Kafka topic needs no conversion; to make it keyed, use `create_keyed_queue` and restart its \
-                 consumers, and to make it plain again, delete its marker topic (see `docs/brokers/kafka.md`)"
+                 consumers, and to make it plain again, delete its marker topic (see `docs/reference/kafka.md`)"
             }
             Self::Groups => {
                 "an SQS FIFO queue cannot be converted, because it is always keyed; for a plain queue, create a \

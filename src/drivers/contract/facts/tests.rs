@@ -31,7 +31,6 @@ fn row(kind: &BrokerKind) -> String {
         },
         yes(facts.has_groups),
         if kind.has_exact_attempts { "retries" } else { "deliveries" },
-        &kind.lease.map_or("none".into(), |lease| format!("{} s", lease.as_secs())),
         yes(facts.live.no_listing.is_none()),
         yes(facts.live.no_changes.is_none()),
     ];

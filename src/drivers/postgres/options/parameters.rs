@@ -142,7 +142,7 @@ impl Parameters {
             let all: Vec<_> = self.get("options").map(String::from).into_iter().chain(options).collect();
             self.values.insert("options", (all.join(" "), None));
         }
-        url.refuse_unknown("docs/brokers/postgres.md")
+        url.refuse_unknown("docs/reference/postgres.md")
     }
 
     fn add_address(&mut self, url: Url) {

@@ -6,6 +6,7 @@ use tokio_postgres::config::SslMode;
 
 use super::{Config, Credentials, Endpoint, Options, Result, url_of};
 use crate::connection::Settings;
+use crate::defaults_page::{assert_row, time};
 use crate::drivers::postgres::Postgres;
 
 fn read(url: &str, variables: &str) -> Result<Options> {
@@ -116,4 +117,11 @@ fn no_output_has_the_password() {
         let text = format!("{:?}", Postgres::from_url(&format!("postgres://u:{rest}")));
         assert!(!text.contains("secret"), "{text}");
     }
+}
+
+#[test]
+fn the_manual_has_the_defaults() {
+    let options = read("host", "").unwrap();
+    assert_row(&["PostgreSQL", "`connect_timeout`", &time(*options.config.get_connect_timeout().unwrap())]);
+    assert_row(&["PostgreSQL", "`source_connections`", &options.source_connections.to_string()]);
 }

@@ -118,7 +118,7 @@ impl RabbitDriver {
                 target: LOG, queue = self.queue,
                 "messages with the same key can be handled out of order, because this user cannot see whether the \
                  queue is keyed; if it is, call `create_keyed_queue` before you open the source (see \
-                 `docs/brokers/rabbitmq.md`)"
+                 `docs/reference/rabbitmq.md`)"
             ));
         }
     }

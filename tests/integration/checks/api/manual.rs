@@ -1,37 +1,17 @@
 //! Reads the words that the manual and its upgrade steps show as code.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use super::name::Name;
-use crate::CHECKOUT;
+use crate::{read, read_files};
 
 pub(super) type Words = BTreeSet<String>;
 
 /// Splits code into identifiers, flags such as `--dry-run`, and features such as `crash-test`.
 pub(super) fn words(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '-')
-}
-
-fn read(file: &str) -> String {
-    fs::read_to_string(Path::new(CHECKOUT).join(file)).unwrap()
-}
-
-/// Returns the texts of the files below a folder of the repository.
-pub(super) fn read_files(folder: &str, extension: &str) -> Vec<String> {
-    let mut texts = Vec::new();
-    for entry in fs::read_dir(Path::new(CHECKOUT).join(folder)).unwrap().map(Result::unwrap) {
-        let path = format!("{folder}/{}", entry.file_name().display());
-        if entry.path().is_dir() && entry.file_name() != "target" {
-            texts.extend(read_files(&path, extension));
-        } else if entry.path().extension().is_some_and(|found| found == extension) {
-            texts.push(read(&path));
-        }
-    }
-    texts
 }
 
 /// Returns the names that the README, the pages in `docs` and the examples show.

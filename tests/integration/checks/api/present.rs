@@ -13,10 +13,10 @@ use std::path::Path;
 use clap::{Command, CommandFactory};
 
 use super::items;
-use super::manual::{read_files, words};
+use super::manual::words;
 use super::name::{Kind, Name};
 use crate::compiler::Compiler;
-use crate::read_toml;
+use crate::{read_files, read_toml};
 
 /// The beginnings of the environment variables that windlass reads.
 const VARIABLE_PREFIXES: [&str; 3] = ["WINDLASS_", "PG", "AWS_"];
