@@ -100,7 +100,12 @@ impl Declaration {
 
     /// Returns the arguments because of which the broker removes messages that were never delivered.
     pub(crate) fn removing_arguments(&self) -> impl Iterator<Item = &'static str> {
-        let drops_head = self.text("x-overflow").is_none_or(|overflow| overflow == "drop-head");
+        let drops_head = match self.text("x-overflow") {
+            None | Some("drop-head") => true,
+            // A quorum queue accepts this value, but does not implement it.
+            Some("reject-publish-dlx") => self.is_quorum(),
+            Some(_) => false,
+        };
         let lengths = ["x-max-length", "x-max-length-bytes"].into_iter().filter(move |_| drops_head);
         lengths.chain(["x-message-ttl"]).filter(|argument| self.number(argument).is_some())
     }
@@ -147,4 +152,18 @@ pub(crate) fn spent_letter_not_copied(queue: &str) -> Error {
         .with_message(text)
         .with_context("queue", queue)
         .with_transient(false)
+}
+
+#[test]
+fn a_full_quorum_queue_drops_its_head_despite_reject_publish_dlx() {
+    let drops = |kind: &str, overflow: &str| {
+        let mut queue = Declaration::default();
+        queue.arguments.insert("x-queue-type", kind);
+        queue.arguments.insert("x-overflow", overflow);
+        queue.arguments.insert("x-max-length", 10);
+        queue.removing_arguments().eq(["x-max-length"])
+    };
+    assert!(drops("quorum", "reject-publish-dlx"));
+    assert!(!drops("classic", "reject-publish-dlx"));
+    assert!(!drops("quorum", "reject-publish"));
 }
