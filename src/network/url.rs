@@ -17,7 +17,7 @@ const ENCODE: &str = "percent-encode special characters in the user name, the pa
 pub(crate) const INSECURE: &str = "#insecure";
 
 /// The endings of parameters whose values are secret.
-const SECRETS: [&str; 5] = ["password", "pwd", "secret", "token", "key"];
+const SECRETS: [&str; 6] = ["password", "pass", "pwd", "secret", "token", "key"];
 
 /// The percent-decoded parts of `scheme://user:password@host-1,host-2:port/path?name=value`.
 #[derive(Clone, Default)]

@@ -177,6 +177,7 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("status orders", None, 2, "WINDLASS_URL"),
         ("status orders --url amqp://guest:secret@localhost", None, 2, "WINDLASS_URL"),
         ("status orders --url postgres://localhost/x?password=secret", None, 2, "WINDLASS_URL"),
+        ("status orders --url redis://localhost?pass=secret", None, 2, "WINDLASS_URL"),
         ("status orders", Some("ftp://guest:secret@localhost"), 2, "unknown URL"),
         ("status orders", Some("cache:6380,password=secret,ssl=True"), 2, "`rediss://:password@host:port`"),
         ("status orders --url SASL_SSL://host", None, 2, "`kafka://user:password@"),

@@ -498,5 +498,5 @@ fn has_password(url: &str) -> bool {
     // On NATS, a login without a password is a token.
     let is_nats = ["nats:", "tls:"].iter().any(|scheme| url.trim_start().to_lowercase().starts_with(scheme));
     address.rsplit_once('@').is_some_and(|(user, _)| is_nats || user.contains(':'))
-        || address.contains("password=")
+        || ["password=", "pass="].iter().any(|parameter| address.to_lowercase().contains(parameter))
 }
