@@ -2,8 +2,8 @@
 //! the same code.
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
-//! If your program crashes, stops or loses its connection, a durable queue loses no message. A message can arrive twice,
-//! so handlers must [be idempotent](guide::idempotency).
+//! If your program crashes, stops or loses its connection, its unfinished messages stay with the broker. A message can arrive
+//! twice, so handlers must [be idempotent](guide::idempotency).
 //!
 //! ```no_run
 //! # #[cfg(feature = "json")]

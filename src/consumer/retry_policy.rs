@@ -206,6 +206,6 @@ fn the_manual_has_the_defaults() {
         };
         assert_row(&[&range, &time(steps::delay(alike[0]))]);
     }
-    assert_row(&[&policy.attempts().to_string(), "a redrive, as a dead letter"]);
+    assert_row(&[&policy.attempts().to_string(), "none; the message is dead-lettered"]);
     assert_eq!(policy.delays, Delays::Steps);
 }

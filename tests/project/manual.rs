@@ -2,7 +2,7 @@
 //!
 //! rustdoc itself checks the path of an intra-doc link, but not its anchor.
 
-use crate::markdown::{Link, Page, anchor, exists, files, read, split_anchor};
+use crate::markdown::{Link, Page, exists, files, read, split_anchor};
 
 const INDEX: &str = "docs/README.md";
 const MEASUREMENTS: [&str; 2] = ["docs/performance.md", "docs/reference/benchmarks.md"];

@@ -121,7 +121,7 @@ pub(crate) fn split_anchor(target: &str) -> (&str, Option<&str>) {
 }
 
 /// Returns the anchor that both GitHub and rustdoc give a heading.
-pub(crate) fn anchor(heading: &str) -> String {
+fn anchor(heading: &str) -> String {
     heading.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
 }
 

@@ -123,5 +123,6 @@ fn no_output_has_the_password() {
 fn the_manual_has_the_defaults() {
     let options = read("host", "").unwrap();
     assert_row(&["PostgreSQL", "`connect_timeout`", &time(*options.config.get_connect_timeout().unwrap())]);
+    assert_row(&["PostgreSQL", "`keepalives_idle`", &time(options.config.get_keepalives_idle())]);
     assert_row(&["PostgreSQL", "`source_connections`", &options.source_connections.to_string()]);
 }
