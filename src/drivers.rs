@@ -3,6 +3,19 @@
 //! The modules are public at the top of the crate. So each log names its target, such as `windlass::redis`.
 //! `contract` describes the shape of a driver.
 
+// Each driver shows its page of the manual, which also links to items of optional features.
+#![cfg_attr(
+    not(all(
+        feature = "cli",
+        feature = "conformance",
+        feature = "crash-test",
+        feature = "kafka",
+        feature = "metrics",
+        feature = "schedule"
+    )),
+    allow(rustdoc::broken_intra_doc_links)
+)]
+
 // The shared parts.
 mod calls;
 pub(crate) mod connecting;

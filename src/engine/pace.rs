@@ -1,6 +1,6 @@
 //! Measures how fast messages are received, so that a slow consumer leaves messages to others.
 //!
-//! If quick messages are followed by slow ones, a consumer has prefetched far too many. On PostgreSQL, Redis and BullMQ, a
+//! If quick messages are followed by slow ones, a consumer has prefetched far too many. On the SQL brokers, Redis and BullMQ, a
 //! consumer with several workers returns this surplus after 1 s, so that other consumers can help. On other brokers, a return
 //! can use up an attempt or a delivery limit, so the surplus waits for the usual time.
 
