@@ -152,7 +152,7 @@ mod with_outbox {
         }
         sql.execute("UPDATE account SET balance = balance - ?1", [cents])?;
 
-        let message = context.carry("paid".into()).with_key("account-7");
+        let message = context.carry(windlass::Message::json("paid")?).with_key("account-7");
         sql.publish(OUTBOX.row("receipts", message)?)?;
         Ok(())
     }
