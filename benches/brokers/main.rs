@@ -62,6 +62,8 @@ async fn measure(driver: &'static Driver, options: &Options) -> usize {
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    // The CPU that valgrind emulates lacks instructions which the built-in provider needs.
+    support::tls_provider().install_default().expect("no provider is installed yet");
     let arguments = Vec::from_iter(std::env::args().skip(1));
     if let [flag, job] = &arguments[..]
         && flag == job::FLAG

@@ -13,7 +13,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
-/// Returns the provider that windlass uses.
+/// Returns the provider of the tests and the benchmarks.
 #[allow(deprecated)] // because ring has no post-quantum algorithms
 pub fn tls_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
