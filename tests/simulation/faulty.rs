@@ -166,7 +166,8 @@ impl Failures {
         }
         match action {
             Action::Remove => truth.acked.push(id),
-            Action::Retry { delay: LATER, .. } => {}
+            // Without a delay, it is the copy that resets the delivery count after many lost connections.
+            Action::Retry { delay: LATER | Duration::ZERO, .. } => {}
             // A dead letter that was refused is offered again later, as the same attempt.
             Action::Retry { message, .. } if DeadLetter::of(message).is_none() => {
                 *truth.attempts.entry(id).or_insert(1) += 1;
