@@ -28,11 +28,21 @@ pub(super) struct Pace {
     measured_at: Instant,
     /// The time since which the consumer is held up by the broker.
     starved_since: Option<Instant>,
+    /// The time at which the workers will be free again, if they are busy for as long as before.
+    busy_until: Instant,
 }
 
 impl Pace {
     pub(super) fn new(horizon: Duration, now: Instant) -> Self {
-        Self { horizon, ahead: 0, received: 0, acked: 0, measured_at: now, starved_since: None }
+        Self {
+            horizon,
+            ahead: 0,
+            received: 0,
+            acked: 0,
+            measured_at: now,
+            starved_since: None,
+            busy_until: now,
+        }
     }
 
     pub(super) fn set_horizon(&mut self, horizon: Duration) {
@@ -66,6 +76,11 @@ impl Pace {
         self.starved_since.get_or_insert(now);
     }
 
+    /// Notes that the next messages are for a backlog, so that busy workers do not end a burst of them.
+    pub(super) fn fill_backlog(&mut self, now: Instant) {
+        self.busy_until = now;
+    }
+
     /// Notes a fetch with messages. Ends a wait for them, and leaves up to [`LONGEST_LAG`] of it out of the measured pace.
     ///
     /// `is_short` is true if a receiver has waited, and the broker had all that was asked for. The pace is then measured at
@@ -91,17 +106,33 @@ impl Pace {
 
     pub(super) fn measure(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.measured_at).max(Duration::from_micros(1));
-        let mut needed = self.received as f64 * self.horizon.as_secs_f64() / elapsed.as_secs_f64();
-        // A short measurement says little: one late worker would empty the reserve, which takes several round trips to
-        // grow again. So the old pace stands for the rest of the horizon.
-        if elapsed < self.horizon && self.received > 0 {
-            let rest = 1.0 - elapsed.div_duration_f64(self.horizon);
-            needed = needed.max(self.received as f64 + self.ahead as f64 * rest);
+        if self.received + self.acked > 0 {
+            let busy = self.starved_since.unwrap_or(now).saturating_duration_since(self.measured_at);
+            self.busy_until = self.busy_until.max(after(now, busy));
         }
+        let needed = if elapsed < self.horizon && self.received > 0 {
+            self.needed_after_a_moment(elapsed, now)
+        } else {
+            self.needed_if_received_every(elapsed)
+        };
         // Grows step by step, because even slow workers take their first messages at once. Acks prove more.
         let step = (self.ahead * 2 + 1).max(self.acked * GROWTH);
         self.ahead = (needed as usize).min(step).min(MAX_AHEAD);
         (self.received, self.acked, self.measured_at) = (0, 0, now);
+    }
+
+    fn needed_if_received_every(&self, period: Duration) -> f64 {
+        self.received as f64 * self.horizon.div_duration_f64(period)
+    }
+
+    /// Corrects a measurement that is shorter than the horizon, and so can be too high or too low.
+    fn needed_after_a_moment(&self, elapsed: Duration, now: Instant) -> f64 {
+        // Slow workers that finish together receive in a burst, which repeats only when they are free again.
+        let period = elapsed.max(self.busy_until.saturating_duration_since(now));
+        // One late worker would empty the reserve, which takes several round trips to grow again. So the old pace stands for
+        // the rest of the horizon.
+        let rest = 1.0 - elapsed.div_duration_f64(self.horizon);
+        self.needed_if_received_every(period).max(self.received as f64 + self.ahead as f64 * rest)
     }
 }
 
@@ -153,6 +184,26 @@ mod tests {
             pace.ahead()
         });
         assert_eq!(found, [64, 256, 1_000, 1_000]);
+    }
+
+    #[test]
+    fn a_burst_is_no_pace_after_the_workers_were_busy() {
+        for (is_starved, ahead) in [(false, 16), (true, 64)] {
+            let start = SystemClock.now();
+            let mut pace = Pace::new(SECOND / 10, start);
+            pace.count_received();
+            if is_starved {
+                pace.starve(start);
+            }
+            pace.measure(start + SECOND * 2);
+            pace.feed(start + SECOND * 2, false);
+            for _ in 0..16 {
+                pace.count_acked();
+                pace.count_received();
+            }
+            pace.measure(start + SECOND * 2 + SECOND / 1_000);
+            assert_eq!(pace.ahead(), ahead);
+        }
     }
 
     #[test]

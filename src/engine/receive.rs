@@ -147,6 +147,9 @@ impl<D: Driver> Shared<D> {
         if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
             state.pace.starve(self.clock.now());
         }
+        if state.budget.limits.ordered {
+            state.pace.fill_backlog(self.clock.now());
+        }
         self.fetch_if_needed(state);
     }
 

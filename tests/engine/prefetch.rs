@@ -12,7 +12,7 @@ use windlass::engine::{Action, Engine};
 use windlass::handler::Handler;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Prefetch;
-use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
+use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer};
 
 use crate::hooked::hooked;
 use crate::support::{receive, sized};
@@ -151,4 +151,38 @@ async fn a_surplus_returns_after_a_second_when_handlers_become_slow() {
 #[tokio::test]
 async fn a_single_worker_keeps_its_surplus_and_so_its_order() {
     assert_eq!(left_to_others(1).await, 0);
+}
+
+/// Returns the most messages that 16 workers hold, which need about 300 ms for each, and so finish in bursts.
+async fn held_by_slow_workers(round_trip: Duration, spread_micros: u64) -> u64 {
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+    (0..400).for_each(|number| queue.publish(Message::new("").with_id(number.to_string())));
+    let peak = Arc::new(AtomicU64::new(0));
+    let (seen, watched) = (Arc::clone(&peak), queue.clone());
+    let handle = move |_: Bytes, context: Context| {
+        seen.fetch_max(watched.stats().in_flight.unwrap(), SeqCst);
+        let number: u64 = context.message().id().parse().unwrap();
+        let time = Duration::from_micros(300_000 + number * 7_919 % spread_micros);
+        context.clock().sleep(time).map(Ok::<_, HandlerError>)
+    };
+    let mut driver = hooked(&queue);
+    let timer = clock.clone();
+    driver.fetch = Box::new(move |_| timer.sleep(round_trip).boxed());
+    let source = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+    let _consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(16).start().unwrap();
+    clock.advance(Duration::from_secs(10)).await;
+    assert_eq!(queue.acked(), 400);
+    peak.load(SeqCst)
+}
+
+#[tokio::test]
+async fn slow_workers_that_finish_together_prefetch_about_one_message_each() {
+    let mut held = Vec::new();
+    for round_trip in [100, 1_000, 20_000].map(Duration::from_micros) {
+        for spread_micros in [1, 500, 5_000, 50_000] {
+            held.push(held_by_slow_workers(round_trip, spread_micros).await);
+        }
+    }
+    assert!(held.iter().all(|held| (16..=40).contains(held)), "{held:?}");
 }
