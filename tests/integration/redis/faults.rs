@@ -113,13 +113,13 @@ async fn a_login_that_is_refused_for_a_while_does_not_end_a_consumer() {
 
 #[tokio::test]
 async fn a_publish_waits_until_a_restarted_server_has_loaded_its_data() {
-    let slow = ["--key-load-delay", "10000", "--loading-process-events-interval-bytes", "1024"];
-    let server = start(&[&slow[..], &["--rdbcompression", "no"]].concat()).await;
+    let server = start(&["--key-load-delay", "10000", "--rdbcompression", "no"]).await;
     let broker = windlass::open(&format!("{}?publish_timeout_ms=60000", url(&server))).await.unwrap();
     broker.create_queue("orders").await.unwrap();
     let redis = plain(&server).await;
+    // While it loads, the server answers after every 2 MB.
     for number in 0..100 {
-        run::<()>(&redis, &format!("SET ballast-{number} {}", "a".repeat(2_000))).await;
+        run::<()>(&redis, &format!("SETRANGE ballast-{number} 250000 a")).await;
     }
     run::<()>(&redis, "SAVE").await;
     server.kill();
