@@ -199,6 +199,13 @@ fn log_changes(queue: &str, before: &Settings, now: &Settings) {
     }
     match &now.policy {
         _ if before.policy == Policy::Unknown || before.policy == now.policy => {}
+        Policy::Moves { target, receives } if !before.policy.moves_after(*receives) => {
+            tracing::warn!(
+                target: "windlass::sqs", queue, dead_letter_queue = target, receives,
+                "the queue's new redrive policy allows fewer receives, so SQS may dead-letter a failing message \
+                 before its retries are used up; if that was a mistake, raise `maxReceiveCount`"
+            );
+        }
         Policy::Moves { target, receives } => {
             tracing::info!(
                 target: "windlass::sqs", queue, dead_letter_queue = target, receives,

@@ -83,7 +83,7 @@ async fn a_new_redrive_policy_moves_no_healthy_message_and_gets_the_dead_letters
     queue.send("healthy").await;
     let held = receive(&watched.source).await;
     queue.set_policy(&target, 1).await;
-    watched.look_for("new redrive policy").await;
+    watched.look_for("WARN message=the queue's new redrive policy allows fewer receives").await;
     watched.source.nack(held.receipt, Nack::requeue_now("stop")).await.unwrap();
     let again = tokio::select! {
         again = receive(&watched.source) => again,
@@ -91,6 +91,8 @@ async fn a_new_redrive_policy_moves_no_healthy_message_and_gets_the_dead_letters
     };
     watched.source.nack(again.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!(target.count().await, 1);
+    queue.set_policy(&target, 2).await;
+    watched.look_for("INFO message=the queue has a new redrive policy").await;
 }
 
 #[tokio::test]
