@@ -408,7 +408,9 @@ async fn a_priority_is_refused_and_those_of_other_publishers_get_a_warning() {
         error.kind() == ErrorKind::Invalid && error.to_string().contains("remove the priority"),
         "{error}"
     );
-    broker.publish("urgent.dlq", urgent).await.unwrap();
+    // The dead-letter queue has no keys, so only a broker without priorities refuses the message there.
+    let refusal = broker.publish("urgent.dlq", urgent).await.err().map(|error| error.kind());
+    assert_eq!(refusal, (node.series() < Series(4, 0)).then_some(ErrorKind::Unsupported));
 
     let raw = Raw::connect(&node.uri()).await;
     let source = broker.source("urgent").await.unwrap();
