@@ -97,8 +97,9 @@ async fn a_redrive_that_loses_its_connection_to_rabbitmq_says_what_is_unknown() 
     until("198 are copied", async || ready("orders").await >= 198).await;
     // Without a confirmation, the redrive cannot know that the next copy has arrived.
     proxy.swallow(Direction::ToClient, true);
-    let requests = proxy.counts().requests;
-    proxy.until(|counts| counts.requests > requests).await;
+    // The acks of earlier copies may come first, but they are smaller than this.
+    let sent = proxy.counts().to_broker;
+    proxy.until(|counts| counts.to_broker > sent + 100).await;
     proxy.cut().await;
     proxy.swallow(Direction::ToClient, false);
     finish(child).await.expect(1, &["it is unknown how many dead letters were redriven", "in both queues"]);
