@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::facts::SourceFacts;
 use super::looks::{Findings, Look};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};
 
@@ -164,9 +164,10 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
-    /// Returns false if another source has logged that the connection which they share cannot be opened. Must not block.
+    /// Returns false if a fetch has failed with the connection that sources share, and another one has logged that. Must not
+    /// block.
     #[doc(hidden)]
-    fn claims_outage_warning(&self) -> bool {
+    fn claims_warning(&self, _error: &Error) -> bool {
         true
     }
 

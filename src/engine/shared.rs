@@ -224,8 +224,8 @@ impl<D: Driver> Shared<D> {
     /// Records a failure, and logs the first one of its kind. Returns the time for the next try.
     pub(super) fn record(self: &Arc<Self>, state: &mut Locked<'_, D>, call: Call, error: &Error) -> Instant {
         let now = self.clock.now();
-        let is_outage = matches!(call, Call::Fetch) && error.operation() == "connect";
-        if state.recovery.takes_warning(call, now) && (!is_outage || self.driver.claims_outage_warning()) {
+        let is_fetch = matches!(call, Call::Fetch);
+        if state.recovery.takes_warning(call, now) && (!is_fetch || self.driver.claims_warning(error)) {
             let text = match call {
                 Call::Fetch => "cannot receive messages; retrying",
                 Call::Settle => {

@@ -46,7 +46,7 @@ pub(super) struct Client {
     /// The last queue that was inspected, unless it has the settings of windlass.
     pub(super) last_foreign: Mutex<Option<Declaration>>,
     pub(super) risks: RiskLog,
-    /// True from the warning of one source that it cannot connect, until any source has a channel again.
+    /// True from the warning of one source about an outage, until any source has a channel again.
     pub(super) has_logged_outage: AtomicBool,
     pub(super) ways: WayBuilder,
     pub(super) priorities: PriorityGuard<Inspected>,

@@ -30,6 +30,7 @@ use self::look::Setup;
 use self::state::State;
 use super::LOG;
 use super::client::Client;
+use super::errors::is_outage;
 use super::failing::FailingMarker;
 use super::prefetch::{Planner, Situation};
 use super::profile::Profile;
@@ -279,8 +280,8 @@ impl Driver for RabbitDriver {
         self.lock().has_timed_out()
     }
 
-    fn claims_outage_warning(&self) -> bool {
-        !self.client.has_logged_outage.swap(true, Ordering::Relaxed)
+    fn claims_warning(&self, error: &Error) -> bool {
+        !is_outage(error) || !self.client.has_logged_outage.swap(true, Ordering::Relaxed)
     }
 
     fn set_in_use(&self, token: &Token, in_use: bool) -> bool {

@@ -43,6 +43,12 @@ pub(super) fn is_at_connection_limit(error: &Error) -> bool {
     error.operation() == "connect" && error.message().is_some_and(|text| text.contains(CONNECTION_LIMIT))
 }
 
+/// Returns true if the connection cannot be opened, or has broken during a command.
+pub(super) fn is_outage(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<lapin::Error>());
+    error.operation() == "connect" || cause.is_some_and(lapin::Error::is_io_error)
+}
+
 /// Returns true if the user lacks a permission.
 pub(super) fn is_forbidden(error: &lapin::Error) -> bool {
     let forbidden = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
@@ -126,4 +132,12 @@ fn a_refused_look_up_names_the_releases_that_need_the_configure_permission() {
     };
     let versions = [[4, 2, 5], [4, 2, 6], [4, 2, 7], [4, 3, 0], [4, 3, 1]];
     assert_eq!(versions.map(names_release), [false, true, false, true, false]);
+}
+
+#[test]
+fn a_broken_connection_is_an_outage_and_a_cancelled_consumer_is_none() {
+    let reset = lapin::Error::from(std::io::Error::from(std::io::ErrorKind::ConnectionReset));
+    assert!(is_outage(&classify("open channel", &reset).with_context("queue", "orders")));
+    assert!(is_outage(&Error::new(ErrorKind::Unauthorized, "connect")));
+    assert!(!is_outage(&Error::new(ErrorKind::Disconnected, "receive")));
 }
