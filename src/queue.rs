@@ -20,9 +20,13 @@ pub(crate) const FAILING_MARKER: &str = ".wait.failing";
 #[cfg(any(feature = "admin", feature = "json", feature = "rabbitmq"))]
 pub(crate) const CRASH_MARKER: &str = ".wait.redelivered";
 
+/// The suffix of an empty RabbitMQ queue that exists while a process creates or deletes a queue.
+#[cfg(any(feature = "admin", feature = "amqp10", feature = "json", feature = "rabbitmq"))]
+pub(crate) const LOCK_MARKER: &str = ".wait.lock";
+
 #[cfg(any(feature = "admin", feature = "json"))]
 pub(crate) fn is_marker(queue: &str) -> bool {
-    queue.ends_with(FAILING_MARKER) || queue.ends_with(CRASH_MARKER)
+    [FAILING_MARKER, CRASH_MARKER, LOCK_MARKER].iter().any(|suffix| queue.ends_with(suffix))
 }
 
 /// A queue whose payloads have the type `T`. Publishers and consumers share it as a constant. A reference to it also

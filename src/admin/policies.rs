@@ -52,7 +52,7 @@ impl<'a> Policies<'a> {
     /// Takes the descriptions of a queue and of its wait queues.
     pub(super) fn hazards(&self, queue: &Value, waits: &[&Value], has_dead_letter_queue: bool) -> Hazards {
         let name = queue["name"].as_str().unwrap_or_default();
-        let next_wait = json!({ "name": format!("{name}.wait.1s") });
+        let next_wait = json!({ "name": format!("{name}.wait.v2.1s") });
         let mut of_wait_queues = Vec::new();
         for hazard in waits.iter().copied().chain([&next_wait]).flat_map(|wait| self.of_wait_queue(wait)) {
             if !of_wait_queues.contains(&hazard) {

@@ -116,10 +116,7 @@ impl<'a> Described<'a> {
 
     /// Returns true for an empty queue with which consumers signal something.
     fn is_marker(&self) -> bool {
-        let is_signal = is_marker(self.name);
-        let is_lock = self.name.contains(".wait.") && self.name.ends_with(".lock");
-        (is_signal && self.has("expires") || is_lock && self.json["exclusive"] == true)
-            && self.number("messages_ready").unwrap_or(0) == 0
+        is_marker(self.name) && self.has("expires") && self.number("messages_ready").unwrap_or(0) == 0
     }
 
     /// Returns the destination of a wait queue. A repair deletes its messages, so the name alone is not enough.
@@ -129,9 +126,10 @@ impl<'a> Described<'a> {
         if arguments["x-dead-letter-exchange"] == self.name && arguments["x-message-ttl"].is_u64() {
             return Some(start);
         }
-        // Stored formats 1 to 6 return a message through the default exchange.
-        let is_ours = arguments["x-message-ttl"] == delay.parse::<u64>().ok()?
-            && arguments["x-dead-letter-exchange"] == "";
+        // Temporary wait queues, and those of stored formats 1 to 6, return a message through the default exchange.
+        let is_temporary = delay.starts_with("v2-") && arguments["x-expires"].is_u64();
+        let is_old = delay.parse::<u64>().is_ok_and(|millis| arguments["x-message-ttl"] == millis);
+        let is_ours = (is_temporary || is_old) && arguments["x-dead-letter-exchange"] == "";
         arguments["x-dead-letter-routing-key"].as_str().filter(|target| is_ours && start.starts_with(target))
     }
 

@@ -21,6 +21,7 @@ mod connection;
 mod consumer_tag;
 mod creation;
 mod declarer;
+mod deletion;
 mod difference;
 mod driver;
 mod errors;

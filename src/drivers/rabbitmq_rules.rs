@@ -8,6 +8,7 @@ mod delivery_limit;
 mod extent;
 mod history;
 pub(crate) mod late_returns;
+pub(crate) mod lock;
 mod priority;
 pub(crate) mod priority_guard;
 mod properties;
@@ -33,6 +34,9 @@ pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::queue::dead_letter_queue;
+
+/// The longest name of an exchange or a queue, in bytes.
+const LONGEST_NAME: usize = 255;
 
 /// The queue from which a message is received.
 #[derive(Clone, Copy)]

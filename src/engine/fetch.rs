@@ -204,6 +204,26 @@ impl<D: Driver> Shared<D> {
         self.clock.sleep(FALLBACK_POLL).await;
     }
 
+    /// Sends a message back whose delay the broker has ended too early, so that the program never sees it.
+    #[cold]
+    fn delay_again(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        claim: Claim<D::Token>,
+        message: Message,
+        delay: Duration,
+    ) {
+        // Less than that can come from a coarse timer or another host's clock.
+        if delay > Duration::from_secs(1) && !replace(&mut state.recovery.has_delayed_again, true) {
+            tracing::warn!(
+                target: LOG, queue = self.driver.queue_name(), id = message.id(), early_by = ?delay,
+                "a delayed message has arrived early, so it is waiting again; keep `message-ttl` and `max-length` \
+                 policies away from `*.wait.*`, do not delete wait queues, and check the clocks of your hosts"
+            );
+        }
+        self.start(state, claim, Action::Retry { message, delay });
+    }
+
     fn accept(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
@@ -235,6 +255,8 @@ impl<D: Driver> Shared<D> {
             } else if let Some(letter) = DeadLetter::pending(&message) {
                 // The dead-letter queue refused this message before.
                 self.start_dead_letter(state, claim, letter);
+            } else if let Some(delay) = message.take_rest_of_delay() {
+                self.delay_again(state, claim, message, delay);
             } else if state.crashes.is_misleading(&message) && self.may_reset_count(state) {
                 if !replace(&mut state.crashes.has_reset_count, true) {
                     tracing::warn!(

@@ -55,6 +55,8 @@ pub(super) struct Recovery {
     pub(super) held_at: Option<Instant>,
     /// True after the warning that they stop the fetching.
     pub(super) has_filled_prefetch: bool,
+    /// True after the warning that a delayed message has arrived early.
+    pub(super) has_delayed_again: bool,
     /// True after the warning that concurrent fetches have exceeded the prefetch limit.
     pub(super) has_overshot_prefetch: bool,
     /// True after the error that the driver has panicked while it waited for messages.

@@ -1,6 +1,7 @@
 //! The properties of an AMQP message. They are public as `rabbitmq::Properties` and `amqp10::Properties`.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -99,6 +100,16 @@ impl Message {
         let properties = self.metadata::<Properties>().cloned().unwrap_or_default();
         self.with_metadata(properties.with_reply_to(queue))
     }
+
+    /// Returns the time that a received message must still wait, and forgets it.
+    pub(crate) fn take_rest_of_delay(&mut self) -> Option<Duration> {
+        let properties = self.metadata::<Properties>()?;
+        let rest = properties.for_copies.rest_of_delay?;
+        let mut properties = properties.clone();
+        properties.for_copies.rest_of_delay = None;
+        *self = self.clone().with_metadata(properties);
+        Some(rest)
+    }
 }
 
 /// The parts of a received message that only its copies need.
@@ -115,6 +126,8 @@ pub(crate) struct ForCopies {
     pub(crate) placement: Placement,
     /// True if the broker has ever dead-lettered the message at a delivery limit. A copy lacks that history.
     pub(crate) has_exceeded_limit: bool,
+    /// The time that the message must still wait, because the broker has ended its delay too early.
+    pub(crate) rest_of_delay: Option<Duration>,
 }
 
 /// Leaves out the fields, because they have a user name and private data.

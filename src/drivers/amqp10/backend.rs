@@ -26,10 +26,11 @@ use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::open_source;
 use crate::drivers::publishing::gate::OnOutage;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
+use crate::drivers::rabbitmq_rules::lock::Locking;
 use crate::drivers::rabbitmq_rules::priority_guard::{PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
 use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
-use crate::drivers::rabbitmq_rules::wait::{Way, WayBuilder};
+use crate::drivers::rabbitmq_rules::wait::{Found, Way, WayBuilder};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -153,6 +154,7 @@ impl Backend for Amqp10Backend {
             self.restorer.prepare_creation(queue).await?;
             // Declares only missing queues, so that existing ones need no permission.
             let mut node = self.manage("create queue");
+            node.lock(queue).await?;
             let dead_letters = dead_letter_queue(queue);
             let mut missing = Vec::new();
             for name in [&dead_letters, queue] {
@@ -174,6 +176,7 @@ impl Backend for Amqp10Backend {
                 let own_settings = node.declare(&settings).await?.then_some(settings);
                 self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
             }
+            node.release_lock().await;
             Ok(())
         })
     }
@@ -192,24 +195,36 @@ impl Backend for Amqp10Backend {
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // The messages in its wait queues would reach the next queue of this name.
+            // This waits for the restorer, which may need the lock.
+            self.restorer.forget_queue(queue).await;
             let mut node = self.manage("delete queue");
-            let waits = match wait_queues::find(&mut node, queue).await {
+            node.lock(queue).await?;
+            // A missing exchange would end the session that holds the lock.
+            let waits = match wait_queues::find(&mut self.manage("delete queue"), queue).await {
                 // The broker shows them only to a user who may use them.
-                Err(error) if is_forbidden(&error) => Vec::new(),
+                Err(error) if is_forbidden(&error) => Found::new(queue),
                 found => found?,
             };
-            for wait in &waits {
+            // Their messages would reach the next queue of this name.
+            for wait in &waits.queues {
                 node.delete(wait).await.map_err(|error| error.with_context("wait queue", wait))?;
             }
-            self.restorer.forget_queue(queue).await;
             self.priorities.forget(queue);
             match self.claims.take_link(queue) {
                 Some(link) => {
-                    exclusive::delete(&self.server, "delete queue", link.close().await?, queue).await
+                    exclusive::delete(&self.server, "delete queue", link.close().await?, queue).await?;
                 }
-                None => node.delete(queue).await,
+                None => node.delete(queue).await?,
             }
+            for exchange in &waits.exchanges {
+                match node.delete_exchange(exchange).await {
+                    // Such a user has found no wait queue, either.
+                    Err(error) if is_forbidden(&error) => break,
+                    deleted => deleted?,
+                }
+            }
+            node.release_lock().await;
+            Ok(())
         })
     }
 
@@ -232,7 +247,7 @@ impl Backend for Amqp10Backend {
     }
 
     fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(async move { wait_queues::find(&mut self.manage("find queue"), queue).await })
+        Box::pin(async move { Ok(wait_queues::find(&mut self.manage("find queue"), queue).await?.queues) })
     }
 
     fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {

@@ -15,6 +15,7 @@ pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.
     pub(super) count: Depth,
+    pub(super) consumers: u32,
     pub(super) declaration: Declaration,
     is_exclusive: bool,
 }
@@ -39,6 +40,7 @@ impl Description {
                 messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },
                 has_consumers: consumers > 0,
             },
+            consumers,
             declaration: Declaration {
                 durable: take("durable") != Value::Bool(false),
                 auto_delete: take("auto_delete") == Value::Bool(true),

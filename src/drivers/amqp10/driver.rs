@@ -26,7 +26,8 @@ use crate::drivers::contract::facts::amqp::keyed;
 use crate::drivers::publishing::gate::OnOutage;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::late_returns::out_of_order;
-use crate::drivers::rabbitmq_rules::wait::{Group, Way};
+use crate::drivers::rabbitmq_rules::lock::LastSeen;
+use crate::drivers::rabbitmq_rules::wait::{Group, Way, WayBuilder};
 use crate::drivers::rabbitmq_rules::{counted_for, unanswered};
 use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -42,6 +43,7 @@ pub(super) struct Amqp10Driver {
     receiver: Reconnecting<Receiver>,
     /// Held while the credit changes, because only one task can wait for the reply.
     changing: Mutex<()>,
+    dead_letters_seen: LastSeen,
 }
 
 impl Amqp10Driver {
@@ -49,7 +51,13 @@ impl Amqp10Driver {
         let shared = Arc::clone(&subscription);
         let receiver =
             Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
-        Self { subscription, publisher, receiver, changing: Mutex::default() }
+        Self {
+            subscription,
+            publisher,
+            receiver,
+            changing: Mutex::default(),
+            dead_letters_seen: LastSeen::default(),
+        }
     }
 
     /// Creates an exclusive queue at once, so that the caller gets the error.
@@ -95,7 +103,18 @@ impl Amqp10Driver {
 
     /// Closes the link, and deletes an exclusive queue.
     async fn end(&self, link: Link, receiver: &Receiver) -> Result<()> {
-        let (session, Subscription { server, purpose, .. }) = (link.close().await?, &*self.subscription);
+        let (session, Subscription { server, purpose, queue, .. }) =
+            (link.close().await?, &*self.subscription);
+        if *purpose == Purpose::Own(Exclusive::Claim)
+            && let Err(error) =
+                Box::pin(WayBuilder::release_claim(queue, Home { server, queue, owner: None }.commands()))
+                    .await
+        {
+            tracing::debug!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "the exchange for delayed messages stays for the next owner"
+            );
+        }
         if let (Purpose::Own(_), Some(queue)) = (purpose, receiver.description.get())
             && let Err(error) = exclusive::delete(server, "close", session, &queue.name).await
         {
@@ -111,7 +130,6 @@ struct Settling<'a> {
     driver: &'a Amqp10Driver,
     receiver: &'a Receiver,
     is_moved: OnceCell<Result<bool>>,
-    created: OnceCell<Result<()>>,
 }
 
 impl Settling<'_> {
@@ -250,12 +268,15 @@ impl Settling<'_> {
         }
         match check_target(&mut node, target, options).await {
             Err(error) if error.kind() == ErrorKind::NotFound && self.may_create_queue() => {
-                node.declare(&standard_queue(&self.driver.dead_letter_queue())).await?;
+                self.driver.dead_letters_seen.forget_before(SystemClock.now()).await;
             }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(unchecked("the letter stays in its queue until the broker answers", error));
             }
             checked => checked?,
+        }
+        if self.may_create_queue() {
+            self.ensure_dead_letter_queue(&mut node).await?;
         }
         Ok(true)
     }
@@ -266,17 +287,27 @@ impl Settling<'_> {
         options.dead_letter_queue.is_none() && !options.native_dead_letters
     }
 
+    /// Waits for another replica that creates the dead-letter queue, or else creates a missing one.
+    async fn ensure_dead_letter_queue(&self, node: &mut Management<'_>) -> Result<()> {
+        let queue = standard_queue(&self.driver.dead_letter_queue());
+        self.driver.dead_letters_seen.check_if_due(Box::pin(node.ensure_exists(&queue))).await
+    }
+
     async fn publish_copy(&self, copy: &Message) -> Result<()> {
-        let server = &self.driver.subscription.server;
         let name = self.driver.dead_letter_queue();
+        let store = async || {
+            if self.may_create_queue() {
+                let mut node = Management::new(&self.driver.subscription.server, "dead-letter");
+                self.ensure_dead_letter_queue(&mut node).await?;
+            }
+            self.driver.publisher.publish_copy(&name, copy).await
+        };
         let is_missing = |error: &Error| error.kind() == ErrorKind::Unroutable;
-        let mut published = self.driver.publisher.publish_copy(&name, copy).await;
+        let start = SystemClock.now();
+        let mut published = store().await;
         if self.may_create_queue() && published.as_ref().is_err_and(is_missing) {
-            let create = || async {
-                Management::new(server, "dead-letter").declare(&standard_queue(&name)).await.map(drop)
-            };
-            self.created.get_or_init(create).await.clone()?;
-            published = self.driver.publisher.publish_copy(&name, copy).await;
+            self.driver.dead_letters_seen.forget_before(start).await;
+            published = store().await;
         }
         published.map_err(|error| if is_missing(&error) { missing("dead-letter", &name) } else { error })
     }
@@ -374,8 +405,7 @@ impl Driver for Amqp10Driver {
             receiver.slot.flush_soon();
             return results;
         }
-        let settling =
-            Settling { driver: self, receiver, is_moved: OnceCell::new(), created: OnceCell::new() };
+        let settling = Settling { driver: self, receiver, is_moved: OnceCell::new() };
         Ok(join_all(batch.iter().map(|(token, action)| settling.settle(token, action))).await)
     }
 

@@ -5,20 +5,25 @@ use std::time::Duration;
 use fe2o3_amqp::types::performatives::Attach;
 use fe2o3_amqp::types::primitives::Value;
 
-use super::connection::{Server, in_time};
+use super::connection::{LOG, Server, in_time};
 use super::description::Description;
 use super::errors::{forbidden, in_alarm, is_forbidden, lost};
 use super::names;
 use super::request::{Request, Response, arguments, attach_to_node, map};
 use super::wire::{Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::rabbitmq_rules::lock::{self, Attempt, Locking, lock_of};
+use crate::drivers::rabbitmq_rules::restorer::Via;
 use crate::drivers::rabbitmq_rules::{Counter, Depth, count_reliably, unanswered};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::missing;
 use crate::topology::{ExchangeSpec, QueueSpec};
 
 /// The handle of the link that tests a permission. Requests have 0, and responses 1.
 const PROBE: u32 = 2;
+
+/// The handle of the link that consumes a lock.
+const LOCK: u32 = 3;
 
 /// The result of opening a link.
 pub(super) enum Access {
@@ -44,11 +49,13 @@ pub(super) struct Management<'a> {
     was_forbidden: bool,
     /// `None` at first and after an error, because the broker ends a session at a missing permission.
     session: Option<Session>,
+    /// The lock that `session` holds, if that is open.
+    lock: Option<String>,
 }
 
 impl<'a> Management<'a> {
     pub(super) fn new(server: &'a Server, operation: &'static str) -> Self {
-        Self { server, operation, was_forbidden: false, session: None }
+        Self { server, operation, was_forbidden: false, session: None, lock: None }
     }
 
     /// Sends the requests on the connection of a source, which has no link yet.
@@ -113,9 +120,38 @@ impl<'a> Management<'a> {
         }
     }
 
-    /// Creates a durable queue. Returns false if it exists with other settings.
+    /// Takes the lock of a queue. It ends with the session, so with any error that is not a response.
+    pub(super) async fn lock(&mut self, queue: &str) -> Result<()> {
+        if self.session.is_some() && self.lock == Some(lock_of(queue)) {
+            return Ok(());
+        }
+        self.release_lock().await;
+        lock::acquire(self, Via::Separate, self.operation, queue).await
+    }
+
+    /// Creates a quorum queue under its lock, which it keeps. Returns false if the queue exists with other settings.
     pub(super) async fn declare(&mut self, queue: &QueueSpec) -> Result<bool> {
-        let body = map([("durable", true.into()), ("arguments", arguments(&queue.arguments)?)]);
+        Box::pin(self.lock(&queue.name)).await?;
+        self.put_queue(queue).await
+    }
+
+    /// Waits for another process that creates a quorum queue, or else creates a missing one.
+    pub(super) async fn ensure_exists(&mut self, queue: &QueueSpec) -> Result<()> {
+        Box::pin(self.lock(&queue.name)).await?;
+        if !self.exists(&queue.name).await? {
+            self.declare(queue).await?;
+        }
+        self.release_lock().await;
+        Ok(())
+    }
+
+    /// Like [`declare`](Self::declare), for any durable queue. The caller takes the lock that it needs.
+    pub(super) async fn put_queue(&mut self, queue: &QueueSpec) -> Result<bool> {
+        let body = map([
+            ("durable", true.into()),
+            ("auto_delete", queue.auto_delete.into()),
+            ("arguments", arguments(&queue.arguments)?),
+        ]);
         match self.request("PUT", names::queue(&queue.name), body).await?.body(self.operation) {
             Err(refused) if !self.exists(&queue.name).await? => Err(refused),
             declared => Ok(declared.is_ok()),
@@ -161,6 +197,10 @@ impl<'a> Management<'a> {
 
     pub(super) async fn delete(&mut self, queue: &str) -> Result<()> {
         self.change("DELETE", names::queue(queue), Value::Null).await
+    }
+
+    pub(super) async fn delete_exchange(&mut self, exchange: &str) -> Result<()> {
+        self.change("DELETE", names::exchange(exchange), Value::Null).await
     }
 
     /// Returns the number of deleted messages.
@@ -242,9 +282,51 @@ impl<'a> Management<'a> {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }
+        self.lock = None;
         let (mut session, _) = self.server.open().await?;
         attach_to_node(&mut session, 0)?;
         Ok(session)
+    }
+
+    /// Returns `None` if another queue has the name of the lock.
+    async fn try_consume_lock(&mut self, lock: &QueueSpec) -> Result<Option<u32>> {
+        if !self.put_queue(lock).await? {
+            return Ok(None);
+        }
+        let mut session = self.take_session().await?;
+        let link = Attach { name: "windlass-lock".to_owned(), ..receiving(LOCK, names::queue(&lock.name)) };
+        in_time(self.operation, session.attach(link)).await?;
+        (self.session, self.lock) = (Some(session), Some(lock.name.clone()));
+        Ok(Some(self.describe(&lock.name).await?.consumers))
+    }
+}
+
+/// A connection has one session, so there is no choice of [`Via`].
+impl Locking for Management<'_> {
+    async fn consume_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
+        self.connect().await?;
+        match self.try_consume_lock(lock).await {
+            Ok(Some(consumers)) => Ok(Attempt::Consumers(consumers)),
+            Ok(None) => Ok(Attempt::Unavailable(Error::new(ErrorKind::AlreadyClaimed, self.operation))),
+            Err(error) => match error.kind() {
+                ErrorKind::NotFound => Ok(Attempt::Vanished),
+                ErrorKind::Timeout => Ok(Attempt::Silent(error)),
+                ErrorKind::Disconnected => Err(error),
+                _ => Ok(Attempt::Unavailable(error)),
+            },
+        }
+    }
+
+    async fn release_lock(&mut self) {
+        let Some(name) = self.lock.take() else { return };
+        let Some(mut session) = self.session.take() else { return };
+        match in_time(self.operation, session.detach(LOCK)).await {
+            Ok(()) => self.session = Some(session),
+            Err(error) => tracing::debug!(
+                target: LOG, queue = name, error = %Escaped(Chain(&error)),
+                "the lock ends with its connection"
+            ),
+        }
     }
 }
 

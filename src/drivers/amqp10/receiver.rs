@@ -23,6 +23,7 @@ use super::wait_queues::Home;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::connecting::dialer::Watch;
 use crate::drivers::connecting::reconnect;
+use crate::drivers::rabbitmq_rules::wait::WayBuilder;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 
@@ -221,9 +222,13 @@ async fn run_in_background(
 
 /// Lets waiting messages reach a queue that may have been replaced. Returns false after a transient error.
 async fn rebind(slot: &Arc<Slot>, subscription: &Subscription) -> bool {
-    let Subscription { server, queue, purpose, ways, .. } = subscription;
-    let owner = matches!(purpose, Purpose::Own(_)).then(|| Arc::clone(slot));
-    let Err(error) = (Home { server, queue, owner }).rebind(ways).await else { return true };
+    let Subscription { server, queue, purpose, .. } = subscription;
+    let owner = (*purpose == Purpose::Own(Exclusive::Claim)).then(|| Arc::clone(slot));
+    let bound = match owner {
+        Some(_) => WayBuilder::claim(queue, Home { server, queue, owner }.commands()).await,
+        None => WayBuilder::rebind(queue, Home { server, queue, owner }.commands()).await,
+    };
+    let Err(error) = bound else { return true };
     tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot bind the queue for its delayed messages");
     !error.is_transient()
 }

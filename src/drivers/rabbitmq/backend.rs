@@ -239,7 +239,7 @@ impl Backend for RabbitBackend {
     }
 
     fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(self.client.find_wait_queues("find queue", queue))
+        Box::pin(async move { Ok(self.client.find_wait_queues("find queue", queue).await?.queues) })
     }
 
     fn change<'a>(

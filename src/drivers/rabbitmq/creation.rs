@@ -18,7 +18,6 @@ use crate::topology::standard::standard_queue;
 use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
 
 const CREATE: &str = "create queue";
-const DELETE: &str = "delete queue";
 
 impl Client {
     pub(super) fn session(&self, operation: &'static str) -> Session<'_> {
@@ -138,28 +137,6 @@ impl Client {
         short("the queue name", queue)?;
         let via = self.connection_for_quorum_queue();
         self.session(CREATE).declare(via, &Object::Queue(standard_queue(queue))).await?
-    }
-
-    /// Deletes a queue, and first its wait queues, whose messages would reach the next queue of this name.
-    pub(super) async fn delete_queue(&self, queue: &str) -> Result<()> {
-        let waits = match self.find_wait_queues(DELETE, queue).await {
-            // Newer releases show them only to a user who may use them.
-            Err(error) if lacks_permission(&error) => Vec::new(),
-            found => found?,
-        };
-        for wait in &waits {
-            self.delete(wait).await.map_err(|error| error.with_context("wait queue", wait))?;
-        }
-        self.accepted().remove(queue);
-        self.restorer.forget_queue(queue).await;
-        self.delete(queue).await?;
-        self.priorities.forget(queue);
-        self.unmark_keyed(DELETE, queue).await
-    }
-
-    async fn delete(&self, queue: &str) -> Result<()> {
-        let delete = async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
-        self.on_channel(DELETE, delete).await.map(drop)
     }
 
     pub(super) async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {

@@ -2,31 +2,41 @@
 //!
 //! RabbitMQ closes the whole connection if it cannot start a quorum queue, or dislikes a type or a deprecated setting.
 //! That would requeue every message in flight. The publishing connection is no way out, because an alarm blocks it.
+//!
+//! A queue that can be a quorum queue is declared under its [lock](lock).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use futures::stream::FuturesOrdered;
-use lapin::ExchangeKind;
+use futures::{FutureExt, StreamExt};
 use lapin::options::ExchangeDeclareOptions;
+use lapin::{Consumer, ExchangeKind};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::LOG;
 use super::channel::{ANSWER_LIMIT, Channel};
 use super::client::count;
 use super::connection::Connection;
 use super::difference::{is_conflict, is_type_conflict};
-use super::errors::{classify, lacks_permission};
+use super::errors::{classify, has_failed_to_start, is_unavailable, lacks_permission};
 use super::login::GetConfig;
-use super::message::write_table;
+use super::message::{short, write_table};
 use crate::clock::{SystemClock, within};
 use crate::drivers::connecting::dialer::Dialer;
+use crate::drivers::rabbitmq_rules::lock::{self, Attempt, Locking, lock_of, needs_lock};
 use crate::drivers::rabbitmq_rules::restorer::{Declared, Object, Protocol, Requests, Via};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
-use crate::topology::DECLARE;
+use crate::topology::{DECLARE, QueueSpec};
+
+/// The most quorum queues that are declared at once. The broker gives up on each that it cannot start within 5 s.
+const CONCURRENT_CREATIONS: usize = 4;
+
+/// The number of times that a queue is declared while the broker fails to start it.
+const CREATION_ATTEMPTS: u32 = 3;
 
 pub(super) struct Declarer {
     consuming: Arc<Connection>,
@@ -35,16 +45,18 @@ pub(super) struct Declarer {
     config: GetConfig,
     /// Open only while a session uses it.
     separate: Mutex<Option<(Arc<Address>, Weak<Connection>)>>,
+    creations: Semaphore,
 }
 
 impl Declarer {
     pub(super) fn new(consuming: Arc<Connection>, dialer: Arc<Dialer>, config: GetConfig) -> Self {
-        Self { consuming, dialer, config, separate: Mutex::default() }
+        let creations = Semaphore::new(CONCURRENT_CREATIONS);
+        Self { consuming, dialer, config, separate: Mutex::default(), creations }
     }
 
     /// Begins a series of declarations. `limit` is the timeout for each one.
     pub(super) fn session(&self, operation: &'static str, limit: Duration) -> Session<'_> {
-        Session { declarer: self, operation, limit, channels: [None, None], separate: None }
+        Session { declarer: self, operation, limit, lock: None, channels: [None, None], separate: None }
     }
 
     /// Returns the connection that concurrent sessions share.
@@ -79,21 +91,87 @@ pub(super) struct Session<'a> {
     declarer: &'a Declarer,
     operation: &'static str,
     limit: Duration,
+    lock: Option<HeldLock>,
     /// One for each [`Via`].
     channels: [Option<Channel>; 2],
     separate: Option<Arc<Connection>>,
 }
 
+/// The consumer of a lock. Its channel runs all commands for its [`Via`].
+struct HeldLock {
+    name: String,
+    via: Via,
+    channel: Channel,
+    _consumer: Consumer,
+}
+
+impl Drop for HeldLock {
+    fn drop(&mut self) {
+        // lapin must not cancel the consumer after the channel has closed.
+        let _ = self.channel.close(200, "".into()).now_or_never();
+    }
+}
+
 impl Session<'_> {
     /// Declares an object. The outer error means that the broker was not reached, and the inner one is about the object.
+    ///
+    /// Keeps the lock of a queue until it needs another one, because its dead-letter queue has the same.
     pub(super) async fn declare(&mut self, via: Via, object: &Object) -> Result<Result<()>> {
-        let arguments = write_table(object.arguments())?;
-        self.run(via, async |channel: &Channel| object.declare_on(channel, arguments).await).await
+        let mut attempts = 1;
+        loop {
+            if let Object::Queue(queue) = object
+                && needs_lock(queue)
+            {
+                Box::pin(self.lock(via, &queue.name)).await?;
+            }
+            match Box::pin(self.declare_all(via, std::slice::from_ref(object))).await? {
+                Err(error) if has_failed_to_start(&error) && attempts < CREATION_ATTEMPTS => attempts += 1,
+                answer => return Ok(answer),
+            }
+        }
     }
 
-    /// Waits until the separate connection has closed, unless another session uses it. A connection limit may leave no
-    /// room for publishing until then.
+    /// Sends declarations at once, so that they take one round trip. The caller takes the lock that they need.
+    pub(super) async fn declare_all(&mut self, via: Via, objects: &[Object]) -> Result<Result<()>> {
+        let tables =
+            objects.iter().map(|object| write_table(object.arguments())).collect::<Result<Vec<_>>>()?;
+        let _permit =
+            match objects.iter().any(|object| matches!(object, Object::Queue(queue) if needs_lock(queue))) {
+                true => self.declarer.creations.acquire().await.ok(), // it is never closed
+                false => None,
+            };
+        let declare = async |channel: &Channel| {
+            let commands =
+                objects.iter().zip(tables).map(|(object, table)| object.declare_on(channel, table));
+            try_join_all(Vec::from_iter(commands)).await.map(drop)
+        };
+        self.run(via, declare).await
+    }
+
+    /// Deletes those of these exchanges that exist, in their order.
+    pub(super) async fn delete_exchanges(&mut self, exchanges: &[String]) -> Result<()> {
+        let names =
+            exchanges.iter().map(|name| short("the exchange name", name)).collect::<Result<Vec<_>>>()?;
+        let delete = async |channel: &Channel| {
+            let commands = names.into_iter().map(|name| channel.exchange_delete(name, Default::default()));
+            try_join_all(Vec::from_iter(commands)).await.map(drop)
+        };
+        self.run(Via::Consuming, delete).await?
+    }
+
+    /// Takes the lock of a queue. A failed command for `via` releases it, and so does the end of the session.
+    pub(super) async fn lock(&mut self, via: Via, queue: &str) -> Result<()> {
+        if self.lock.as_ref().is_some_and(|held| held.via == via && held.name == lock_of(queue)) {
+            return Ok(());
+        }
+        self.release_lock().await;
+        lock::acquire(self, via, self.operation, queue).await
+    }
+
+    /// Releases the lock, and waits until the separate connection has closed, unless another session uses it. A connection
+    /// limit may leave no room for publishing until then.
     pub(super) async fn end(&mut self) {
+        self.release_lock().await;
         // It is dropped last. lapin logs an error if a channel closes at the same time as its connection.
         let _channel = self.channels[Via::Separate as usize].take();
         if let Some(connection) = self.separate.take().and_then(Arc::into_inner) {
@@ -109,7 +187,11 @@ impl Session<'_> {
     ) -> Result<Result<T>> {
         let channel = self.take_channel(via).await?;
         let answer = self.answer(&channel, command(&channel)).await;
-        self.channels[via as usize] = answer.is_ok().then_some(channel);
+        if answer.is_ok() {
+            self.channels[via as usize] = Some(channel);
+        } else {
+            self.lock.take_if(|held| held.via == via);
+        }
         Ok(answer)
     }
 
@@ -147,6 +229,10 @@ impl Session<'_> {
     async fn take_channel(&mut self, via: Via) -> Result<Channel> {
         match self.channels[via as usize].take() {
             Some(channel) if channel.status().connected() => Ok(channel),
+            // Another channel would run the command without the lock.
+            _ if self.lock.take_if(|held| held.via == via).is_some() => {
+                Err(Error::new(ErrorKind::Disconnected, self.operation))
+            }
             _ => Box::pin(self.open_channel(via)).await,
         }
     }
@@ -169,6 +255,51 @@ impl Session<'_> {
     }
 }
 
+impl Locking for Session<'_> {
+    async fn consume_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
+        let (object, arguments) = (Object::Queue(lock.clone()), write_table(&lock.arguments)?);
+        let channel = self.take_channel(via).await?;
+        let commands = futures::future::try_join3(
+            object.declare_on(&channel, arguments),
+            channel.basic_consume(lock.name().into(), "".into(), Default::default(), Default::default()),
+            count(&channel, &lock.name),
+        );
+        match channel.answer(self.operation, commands).await {
+            Ok(((), _consumer, found)) => {
+                self.channels[via as usize] = Some(channel.clone());
+                self.lock = Some(HeldLock { name: lock.name.clone(), via, channel, _consumer });
+                Ok(Attempt::Consumers(found.consumer_count()))
+            }
+            Err(error) => match error.kind() {
+                ErrorKind::NotFound => Ok(Attempt::Vanished),
+                ErrorKind::Timeout => Ok(Attempt::Silent(error)),
+                ErrorKind::Disconnected if !is_unavailable(&error) => Err(error),
+                _ => Ok(Attempt::Unavailable(error)),
+            },
+        }
+    }
+
+    async fn release_lock(&mut self) {
+        let Some(held) = self.lock.take() else { return };
+        self.channels[held.via as usize] = None;
+        if let Err(error) = held.channel.answer(self.operation, held.channel.close(200, "".into())).await {
+            tracing::debug!(
+                target: LOG, queue = held.name, error = %Escaped(Chain(&error)),
+                "the lock ends with its channel or its connection"
+            );
+        }
+    }
+}
+
+fn outcome(object: &Object, answer: Result<()>) -> Declared {
+    match answer {
+        Ok(()) => Declared::Done,
+        Err(error) if is_type_conflict(&error) => Declared::OtherType(object.explain(error)),
+        Err(error) if is_conflict(&error) => Declared::Conflict(object.explain(error)),
+        Err(error) => Declared::Failed(object.explain(error)),
+    }
+}
+
 impl Requests for Session<'_> {
     fn restore<'a>(&'a mut self, via: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>> {
         Box::pin(async move {
@@ -178,13 +309,15 @@ impl Requests for Session<'_> {
                 commands.push_back(object.declare_on(&channel, write_table(object.arguments())?));
             }
             let answers = self.run_all(via, &channel, commands).await;
-            let declared = objects.iter().zip(answers).map(|(object, answer)| match answer {
-                Ok(()) => Declared::Done,
-                Err(error) if is_type_conflict(&error) => Declared::OtherType(object.explain(error)),
-                Err(error) if is_conflict(&error) => Declared::Conflict(object.explain(error)),
-                Err(error) => Declared::Failed(object.explain(error)),
-            });
-            Ok(declared.collect())
+            Ok(objects.iter().zip(answers).map(|(object, answer)| outcome(object, answer)).collect())
+        })
+    }
+
+    fn create<'a>(&'a mut self, via: Via, queue: &'a Object) -> BoxFuture<'a, Result<Vec<Declared>>> {
+        Box::pin(async move {
+            let answer = self.declare(via, queue).await?;
+            self.release_lock().await;
+            Ok(vec![outcome(queue, answer)])
         })
     }
 

@@ -43,6 +43,17 @@ pub(super) fn is_at_connection_limit(error: &Error) -> bool {
     error.operation() == "connect" && error.message().is_some_and(|text| text.contains(CONNECTION_LIMIT))
 }
 
+/// Returns true if the broker has given up on starting a quorum queue, and has deleted it again.
+pub(super) fn has_failed_to_start(error: &Error) -> bool {
+    Chain(error).to_string().contains("cluster_not_formed")
+}
+
+/// Returns true if a queue exists, but does not run.
+pub(super) fn is_unavailable(error: &Error) -> bool {
+    let text = Chain(error).to_string();
+    UNAVAILABLE.iter().any(|sign| text.contains(sign))
+}
+
 /// Returns true if the connection cannot be opened, or has broken during a command.
 pub(super) fn is_outage(error: &Error) -> bool {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<lapin::Error>());

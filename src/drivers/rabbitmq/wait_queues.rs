@@ -1,35 +1,32 @@
 //! Sends a message on its [way](Way) to a queue, and finds the wait queues.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use lapin::ExchangeKind;
-use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions};
+use lapin::options::ExchangeDeclareOptions;
 
 use super::channel::Channel;
 use super::client::Client;
 use super::declarer::Session;
 use super::errors::lacks_permission;
-use super::message::{short, write_table};
+use super::message::short;
 use super::publisher::Target;
-use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq_rules::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
-use crate::drivers::rabbitmq_rules::wait::{Commands, Group, Way, permission_refused, possible_wait_queues};
-use crate::error::{Error, ErrorKind, Result};
+use crate::drivers::rabbitmq_rules::wait::{
+    Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, permission_refused, possible_wait_queues,
+};
+use crate::error::{ErrorKind, Result};
 use crate::message::Message;
-use crate::topology::{BindingSpec, ExchangeSpec};
-
-const OPERATION: &str = "declare wait queue";
-
-/// The pause between two attempts to reach the broker.
-const PAUSE: Duration = Duration::from_millis(100);
+use crate::topology::QueueSpec;
 
 /// The number of channels on which wait queues are looked up. Each missing one ends its channel.
 const LOOKUPS: usize = 8;
 
 /// A message at the start of its way.
 pub(super) struct Journey<'a> {
-    exchange: String,
+    exchange: Option<String>,
     key: &'a str,
     first_stop: String,
     pub(super) message: Message,
@@ -46,17 +43,32 @@ impl<'a> Journey<'a> {
     }
 
     pub(super) fn target(&self) -> Target<'_> {
-        Target::Through { exchange: &self.exchange, key: self.key, stop: &self.first_stop }
+        match &self.exchange {
+            Some(exchange) => Target::Through { exchange, key: self.key, stop: &self.first_stop },
+            None => Target::Queue(&self.first_stop),
+        }
     }
 }
 
 impl Client {
     /// Publishes a message that joins its queue after a delay, with its routing key.
     pub(super) async fn publish_on_way(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
-        let way = Way::new(queue, delay, Group::for_message(message, self.consuming.version()));
-        let journey = Journey::new(&way, message);
-        let publish = || self.publisher.publish(journey.target(), &journey.message);
-        self.ways.send(&way, self.commands(queue, self.consuming.publish_timeout()), publish).await
+        let sender = Sender::Publisher(self.consuming.publish_timeout());
+        let send = async |group| {
+            let way = Way::new(queue, delay, group);
+            let journey = Journey::new(&way, message);
+            let publish = || self.publisher.publish(journey.target(), &journey.message);
+            let sent = self.ways.send(&way, sender, self.commands(queue), publish).await;
+            sent.map_err(|error| error.replace_context("queue", queue))
+        };
+        if !self.has_declared_temporary(queue) {
+            match send(Group::for_message(message, self.consuming.version())).await {
+                // It ends with the connection of its owner.
+                Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {}
+                sent => return sent,
+            }
+        }
+        Box::pin(send(Group::Temporary(0))).await
     }
 
     /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
@@ -67,30 +79,34 @@ impl Client {
         let way = Way::back_to(queue);
         let journey = Journey::new(&way, copy);
         let publish = || self.publisher.publish_copy(journey.target(), &journey.message);
-        self.ways.send(&way, self.commands(queue, Duration::ZERO), publish).await
+        self.ways.send(&way, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
     }
 
-    /// See [`WayBuilder::rebind`](crate::drivers::rabbitmq_rules::wait::WayBuilder::rebind).
-    pub(super) async fn rebind(&self, queue: &str) -> Result<()> {
-        self.ways.rebind(queue, self.commands(queue, Duration::ZERO)).await
+    /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
+    pub(super) fn has_declared_temporary(&self, queue: &str) -> bool {
+        // A temporary wait queue would drop a retry that a full queue refuses.
+        let is_temporary = |queue: &QueueSpec| {
+            queue.exclusive || queue.auto_delete && queue.arguments.get("x-overflow").is_none()
+        };
+        self.restorer.with_record(|record| record.queue(queue).is_some_and(is_temporary))
     }
 
-    /// Returns the wait queues of a queue, longest delay first.
-    ///
-    /// It asks for the exchange that each of them has, because another program can have a queue of such a name.
-    pub(super) async fn find_wait_queues(&self, operation: &'static str, queue: &str) -> Result<Vec<String>> {
-        let mut found = Vec::new();
-        for (entrance, names) in possible_wait_queues(queue) {
-            if !self.has_exchange(operation, &entrance).await? {
+    /// Finds the wait queues of a queue by their exchanges, because another program can have a queue of such a name.
+    pub(super) async fn find_wait_queues(&self, operation: &'static str, queue: &str) -> Result<Found> {
+        let mut found = Found::new(queue);
+        for possible in possible_wait_queues(queue) {
+            if !self.has_exchange(operation, &possible.entrance).await? {
                 continue;
             }
-            for names in names.chunks(LOOKUPS) {
+            let mut queues = Vec::new();
+            for names in possible.queues.chunks(LOOKUPS) {
                 let answers =
                     try_join_all(names.iter().map(|name| self.has_exchange(operation, name))).await?;
-                found.extend(
+                queues.extend(
                     names.iter().zip(answers).filter(|(_, exists)| *exists).map(|(name, _)| name.clone()),
                 );
             }
+            found.add(possible, queues);
         }
         Ok(found)
     }
@@ -108,14 +124,9 @@ impl Client {
         }
     }
 
-    /// Returns the I/O for the ways of a queue. It waits for a lost connection for up to `patience`.
-    pub(super) fn commands<'a>(&'a self, queue: &'a str, patience: Duration) -> WayCommands<'a> {
-        WayCommands {
-            client: self,
-            queue,
-            session: self.session(OPERATION),
-            end: after(SystemClock.now(), patience),
-        }
+    /// Returns the I/O for the ways of a queue.
+    pub(super) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
+        WayCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
     }
 }
 
@@ -123,87 +134,63 @@ pub(super) struct WayCommands<'a> {
     client: &'a Client,
     queue: &'a str,
     session: Session<'a>,
-    /// The time until which a lost connection is no error.
-    end: Instant,
 }
 
 impl WayCommands<'_> {
-    /// Returns false if the exchange has a binding. The broker would keep an auto-delete one that has never had any.
-    async fn delete_if_unused(&mut self, exchange: &str) -> Result<bool> {
-        let if_unused = ExchangeDeleteOptions { if_unused: true, ..ExchangeDeleteOptions::default() };
-        let delete = async |channel: &Channel| channel.exchange_delete(exchange.into(), if_unused).await;
-        match self.session.run(Via::Consuming, delete).await? {
-            Err(error) if error.kind() == ErrorKind::Refused => Ok(false),
-            deleted => deleted.map(|()| true),
-        }
+    fn explain<T>(&self, result: Result<T>) -> Result<T> {
+        result.map_err(|error| match lacks_permission(&error) {
+            true => permission_refused(&self.client.virtual_host(), self.queue, error),
+            false => error.with_context("queue", self.queue),
+        })
     }
 }
 
+impl Locking for WayCommands<'_> {
+    async fn consume_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
+        self.session.consume_lock(via, lock).await
+    }
+
+    async fn release_lock(&mut self) {
+        self.session.release_lock().await;
+    }
+}
+
+/// The look-ups have their own channels, because a missing object would close that of the lock.
 impl Commands for WayCommands<'_> {
-    /// Sends all objects at once, so that they take one round trip.
+    async fn catch_up(&mut self) -> Result<()> {
+        self.client.restorer.catch_up_on_queue(self.queue).await
+    }
+
+    async fn look_up(&mut self) -> Result<()> {
+        match self.client.look_up(DECLARE_WAIT_QUEUE, self.queue).await {
+            // The declarations report the permissions that they need.
+            Err(error) if lacks_permission(&error) => Ok(()),
+            found => found.map(drop),
+        }
+    }
+
+    async fn has_exchange(&mut self, exchange: &str) -> Result<bool> {
+        let found = self.client.has_exchange(DECLARE_WAIT_QUEUE, exchange).await;
+        self.explain(found)
+    }
+
     async fn declare(&mut self, via: Via, objects: &[Object]) -> Result<()> {
-        if let Via::Consuming = via {
-            // The links come last. A connection limit may leave no room for publishing until the other connection has closed.
-            self.session.end().await;
-        }
-        let mut tables = Vec::new();
         for object in objects {
-            if let Object::Queue(queue) = object {
-                short("the name of the wait queue", &queue.name)?;
-            } else if let Object::Exchange(exchange) = object {
-                short("the name of the exchange", &exchange.name)?;
-            }
-            tables.push(write_table(object.arguments())?);
-        }
-        loop {
-            let declare = async |channel: &Channel| {
-                let each = objects.iter().zip(tables.clone());
-                try_join_all(Vec::from_iter(each.map(|(object, table)| object.declare_on(channel, table))))
-                    .await
+            match object {
+                Object::Queue(queue) => short("the name of the wait queue", &queue.name)?,
+                Object::Exchange(exchange) => short("the name of the exchange", &exchange.name)?,
+                Object::Binding(binding) => short("the name of the exchange", &binding.source)?,
             };
-            match self.session.run(via, declare).await.flatten() {
-                Err(error) if error.kind() == ErrorKind::Disconnected && SystemClock.now() < self.end => {
-                    SystemClock.sleep(PAUSE).await;
-                }
-                Err(error) if lacks_permission(&error) => {
-                    return Err(permission_refused(&self.client.virtual_host(), self.queue, error));
-                }
-                declared => {
-                    return declared.map(drop).map_err(|error| error.with_context("queue", self.queue));
-                }
-            }
         }
+        let declared = self.session.declare_all(via, objects).await.flatten();
+        self.explain(declared)
     }
 
-    async fn bind_back(&mut self, exchange: ExchangeSpec, binding: BindingSpec) -> Result<()> {
-        self.client.restorer.catch_up_on_queue(self.queue).await?;
-        self.declare(Via::Consuming, &[Object::Exchange(exchange.clone())]).await?;
-        let Err(error) = self.declare(Via::Consuming, &[Object::Binding(binding)]).await else {
-            return Ok(());
-        };
-        if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyClaimed | ErrorKind::Refused) {
-            return Err(error);
-        }
-        let was_unused = self.delete_if_unused(&exchange.name).await?;
-        match error.kind() {
-            // Only its owner can bind an exclusive queue, and a source does.
-            ErrorKind::AlreadyClaimed if !was_unused => Ok(()),
-            ErrorKind::AlreadyClaimed => {
-                let text = "the queue is exclusive to another connection, which has not bound it for delayed \
-                    messages; publish without a delay, or consume the queue with a current windlass";
-                Err(Error::new(ErrorKind::Refused, "publish")
-                    .with_message(text)
-                    .with_context("queue", self.queue))
-            }
-            ErrorKind::NotFound => {
-                Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", self.queue))
-            }
-            _ => Err(error),
-        }
+    async fn delete_exchange(&mut self, exchange: &str) -> Result<()> {
+        self.session.delete_exchanges(&[exchange.to_owned()]).await
     }
 
-    async fn unlock(&mut self, queue: &str) -> Result<()> {
-        let delete = async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
-        self.session.run(Via::Separate, delete).await?.map(drop)
+    async fn end(&mut self) {
+        self.session.end().await;
     }
 }

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use super::ReadFrom;
 use super::properties::{take_placement, withhold_expiration};
-use super::wait::{destination_of, is_on_a_way, take_directions};
+use super::wait::{destination_of, is_on_a_way, rest_of_delay, take_directions};
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::facts::amqp::cause_of_death;
 use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message, Route};
@@ -102,6 +103,9 @@ pub(crate) fn add_history(
     deaths: &[Death],
     from: ReadFrom<'_>,
 ) -> Message {
+    if deaths.first().is_some_and(|death| destination_of(&death.queue) == Some(from.queue)) {
+        properties.for_copies.rest_of_delay = rest_of_delay(&headers, SystemClock.wall());
+    }
     let before_the_way = take_directions(&mut headers);
     if before_the_way.is_some() && is_on_a_way(&properties.exchange) {
         properties.exchange.clear();

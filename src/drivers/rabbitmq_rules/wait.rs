@@ -1,23 +1,29 @@
 //! The way on which a message returns to its queue, at once or after a delay, with its routing key and its priority.
 //!
 //! ```text
-//! orders.wait.in ──▶ [orders.wait.32s] ──▶ orders.wait.32s ──▶ [orders.wait.1s] ──▶ orders.wait.1s
-//!                                                                                        │ alternate exchange
-//!                                                           [orders] ◀── orders.wait.back
+//! q.wait.v2.in ──▶ [q.wait.v2.32s] ──▶ q.wait.v2.32s ──▶ [q.wait.v2.1s] ──▶ q.wait.v2.1s
+//!                                                                                │ alternate exchange
+//!                                                      [q] ◀── q.wait.v2.back ◀──┘
 //! ```
 //!
 //! A message expires only at the head of its queue, so each wait queue has one delay, and a message passes those that add
 //! up to its own. Each of them dead-letters to an exchange of the same name, which finds the next one in the headers. No
 //! step looks at the routing key, or changes it.
+//!
+//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](parts), so they only drain.
 
 mod builder;
 mod delays;
 mod parts;
+mod permissions;
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-pub(crate) use self::builder::{Commands, WayBuilder, permission_refused};
+pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, Sender, WayBuilder};
 use self::delays::Delay;
+pub(crate) use self::permissions::permission_refused;
+use super::LONGEST_NAME;
+use crate::clock::{Clock, SystemClock};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::queue::is_dead_letter_queue;
 use crate::source::DeadLetter;
@@ -29,11 +35,15 @@ const NEXT: &str = "windlass-wait";
 /// `windlass-exchange` with the exchange of the delivery.
 const FROM: &str = "windlass-wait-from";
 
+/// The headers with the delay, and with the time of the publish since the Unix epoch. Both are in milliseconds.
+const DELAY: &str = "windlass-wait-for";
+const SINCE: &str = "windlass-wait-since";
+
+/// A message that is this early counts as due, because its publisher has another clock.
+const CLOCK_SKEW: Duration = Duration::from_millis(100);
+
 const ENTRANCE: &str = "in";
 const BACK: &str = "back";
-
-/// The longest name of an exchange or a queue, in bytes.
-const LONGEST_NAME: usize = 255;
 
 /// A group of wait queues. A message stays in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,10 +52,13 @@ pub(crate) enum Group {
     /// See [`Group::for_message`].
     HighPriority,
     /// For a queue that ends with the connection of this number. The broker deletes them some time after their last use.
+    /// They have no exchanges, so a message keeps its route only in its headers.
     Temporary(u64),
 }
 
 impl Group {
+    const LASTING: [Self; 2] = [Self::Usual, Self::HighPriority];
+
     /// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
     /// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
     /// from RabbitMQ 3, so that follows the same rule.
@@ -65,10 +78,16 @@ impl Group {
     /// Returns the name of a wait queue or an exchange of `queue`.
     fn name(self, queue: &str, label: impl std::fmt::Display) -> String {
         match self {
-            Self::Usual => format!("{queue}.wait.{label}"),
-            Self::HighPriority => format!("{queue}.wait.high.{label}"),
-            Self::Temporary(connection) => format!("{queue}.wait.{connection}.{label}"),
+            Self::Usual => format!("{queue}.wait.v2.{label}"),
+            Self::HighPriority => format!("{queue}.wait.v2-high.{label}"),
+            Self::Temporary(connection) => format!("{queue}.wait.v2-{connection}.{label}"),
         }
+    }
+
+    /// Like [`name`](Self::name), for a [lasting](Self::LASTING) group in stored format 7.
+    fn format_7_name(self, queue: &str, label: impl std::fmt::Display) -> String {
+        let infix = if self == Self::HighPriority { "high." } else { "" };
+        format!("{queue}.wait.{infix}{label}")
     }
 }
 
@@ -76,6 +95,7 @@ impl Group {
 pub(crate) struct Way<'a> {
     queue: &'a str,
     group: Group,
+    delay: Duration,
     delays: Vec<Delay>,
 }
 
@@ -87,12 +107,12 @@ impl<'a> Way<'a> {
             Group::Temporary(_) => vec![Delay::at_least(delay)],
             Group::Usual | Group::HighPriority => Delay::split(delay),
         };
-        Self { queue, group, delays }
+        Self { queue, group, delay, delays }
     }
 
     /// Returns the way without a delay.
     pub(crate) fn back_to(queue: &'a str) -> Self {
-        Self { queue, group: Group::Usual, delays: Vec::new() }
+        Self::new(queue, Duration::ZERO, Group::Usual)
     }
 
     /// Returns true if the copy of a message cannot take the default exchange, which would replace its routing key.
@@ -106,15 +126,22 @@ impl<'a> Way<'a> {
             && Way::back_to(queue).back().len() <= LONGEST_NAME
     }
 
-    /// Returns the exchange to publish to.
-    pub(crate) fn exchange(&self) -> String {
-        if self.delays.is_empty() { self.back() } else { self.group.name(self.queue, ENTRANCE) }
+    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_stop).
+    pub(crate) fn exchange(&self) -> Option<String> {
+        match self.delays.first() {
+            _ if self.is_temporary() => None,
+            Some(_) => Some(self.group.name(self.queue, ENTRANCE)),
+            None => Some(self.back()),
+        }
     }
 
-    /// Returns the name of the first wait queue, or else of the exchange. The broker routes all messages with one name alike.
-    #[cfg(any(test, feature = "rabbitmq"))]
+    /// Returns the name of the first queue, or else of the exchange. The broker routes all messages with one name alike.
     pub(crate) fn first_stop(&self) -> String {
-        self.delays.first().map_or_else(|| self.back(), |delay| self.group.name(self.queue, delay))
+        match self.delays.first() {
+            Some(delay) => self.group.name(self.queue, delay),
+            None if self.is_temporary() => self.queue.to_owned(),
+            None => self.back(),
+        }
     }
 
     /// Returns the routing key to publish with.
@@ -126,6 +153,12 @@ impl<'a> Way<'a> {
     pub(crate) fn direct(&self, message: &Message) -> Message {
         let mut headers = message.headers().clone();
         headers.insert(FROM, message.route().map_or("", |route| &route.exchange));
+        if !self.delay.is_zero() {
+            let since = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            for (name, time) in [(DELAY, self.delay), (SINCE, since)] {
+                headers.insert(name, i64::try_from(time.as_millis()).unwrap_or(i64::MAX));
+            }
+        }
         let mut previous = None;
         for &delay in &self.delays {
             headers.insert(header_after(previous), delay.to_string());
@@ -136,23 +169,74 @@ impl<'a> Way<'a> {
         message.clone().with_headers(headers)
     }
 
+    fn is_temporary(&self) -> bool {
+        matches!(self.group, Group::Temporary(_))
+    }
+
     fn back(&self) -> String {
         Group::Usual.name(self.queue, BACK)
     }
 }
 
-/// Returns the entrance of each group, and the wait queues that it can have, longest delay first. AMQP lists nothing, so a
-/// driver asks for each name. Temporary wait queues expire by themselves, and are left out.
-pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = (String, Vec<String>)> {
-    [Group::Usual, Group::HighPriority].into_iter().map(move |group| {
-        let queues = Delay::all().into_iter().map(|delay| group.name(queue, delay));
-        (group.name(queue, ENTRANCE), queues.collect())
+/// The names that a group of wait queues can have.
+pub(crate) struct Possible {
+    /// If this exchange is missing, so are the queues.
+    pub(crate) entrance: String,
+    /// Longest delay first. Each has an exchange of the same name.
+    pub(crate) queues: Vec<String>,
+    /// True if the exchanges end with their queues. Deleting one by hand would be no safer than binding it.
+    is_auto_delete: bool,
+}
+
+/// Returns the names of all groups. AMQP lists nothing, so a driver asks for each name. Temporary wait queues expire by
+/// themselves, and are left out.
+pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible> {
+    let formats = Group::LASTING.into_iter().flat_map(|group| [(group, false), (group, true)]);
+    formats.map(move |(group, is_format_7)| {
+        let name = |label: &dyn std::fmt::Display| match is_format_7 {
+            true => group.format_7_name(queue, label),
+            false => group.name(queue, label),
+        };
+        let queues = Delay::all().iter().map(|delay| name(delay)).collect();
+        Possible { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
     })
+}
+
+/// The wait queues of a queue, and the exchanges that can stay behind them.
+pub(crate) struct Found {
+    pub(crate) queues: Vec<String>,
+    /// In the order of their deletion, so that a deletion that was interrupted can find the rest.
+    pub(crate) exchanges: Vec<String>,
+}
+
+impl Found {
+    pub(crate) fn new(queue: &str) -> Self {
+        let back = Some(Way::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
+        Self { queues: Vec::new(), exchanges: Vec::from_iter(back) }
+    }
+
+    /// Adds a group whose entrance exists, with those of its queues that do.
+    pub(crate) fn add(&mut self, group: Possible, queues: Vec<String>) {
+        self.queues.extend(queues);
+        if !group.is_auto_delete {
+            let names = group.queues.into_iter().chain([group.entrance]);
+            self.exchanges.extend(names.filter(|name| name.len() <= LONGEST_NAME));
+        }
+    }
 }
 
 /// Returns the header that names the wait queue after this one, or the first.
 fn header_after(previous: Option<Delay>) -> String {
     previous.map_or_else(|| NEXT.to_owned(), |delay| format!("{NEXT}-{delay}"))
+}
+
+/// Returns the rest of the delay of a message that has left its way too early. A policy can shorten the TTL of a wait
+/// queue, and a message skips one that was deleted.
+pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Duration> {
+    let read = |name| u64::try_from(headers.get(name)?.as_i64()?).ok().map(Duration::from_millis);
+    // A publisher whose clock is far ahead makes a message wait twice, and no longer.
+    let waited = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.saturating_sub(read(SINCE)?);
+    Some(read(DELAY)?.saturating_sub(waited)).filter(|rest| *rest > CLOCK_SKEW)
 }
 
 /// Removes the headers of a way. Returns the original exchange, if the message has taken one.
@@ -169,7 +253,7 @@ pub(super) fn is_on_a_way(exchange: &str) -> bool {
     split_name(exchange).is_some_and(|(_, label)| [ENTRANCE, BACK].contains(&label) || Delay::is_label(label))
 }
 
-/// Returns `orders` for `orders.wait.1s`, and `None` for a name that no wait queue has.
+/// Returns `orders` for `orders.wait.v2.1s`, and `None` for a name that no wait queue has.
 ///
 /// The wait queues of stored formats 1 to 6 are named like `orders.wait.1000`.
 pub(super) fn destination_of(queue: &str) -> Option<&str> {
@@ -185,7 +269,8 @@ fn split_name(name: &str) -> Option<(&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Group, Message, Way, destination_of, is_on_a_way, take_directions};
+    use super::{Duration, Group, Message, Way, destination_of, is_on_a_way, rest_of_delay, take_directions};
+    use crate::clock::{Clock, SystemClock};
     use crate::message::Route;
 
     #[test]
@@ -193,8 +278,8 @@ mod tests {
         let message = Message::new("").with_header("own", 1).with_route(Route::new("shop", "order.paid"));
         let way = Way::new("q", Duration::from_secs(33), Group::Usual);
         assert_eq!(
-            [&*way.exchange(), &way.first_stop(), way.key(&message)],
-            ["q.wait.in", "q.wait.32s", "order.paid"]
+            [&*way.exchange().unwrap(), &way.first_stop(), way.key(&message)],
+            ["q.wait.v2.in", "q.wait.v2.32s", "order.paid"]
         );
 
         let mut headers = way.direct(&message).headers().clone();
@@ -205,13 +290,26 @@ mod tests {
     }
 
     #[test]
+    fn a_message_that_is_early_has_at_most_its_whole_delay_left() {
+        const HOUR: Duration = Duration::from_secs(3_600);
+        let before = SystemClock.wall();
+        let message = Way::new("q", HOUR, Group::Usual).direct(&Message::new(""));
+        let rest = |now| rest_of_delay(message.headers(), now);
+        assert_eq!([before - HOUR, SystemClock.wall() + HOUR].map(rest), [Some(HOUR), None]);
+        assert!(rest(SystemClock.wall() + HOUR / 2).is_some_and(|rest| rest <= HOUR / 2));
+        assert_eq!(rest_of_delay(Way::back_to("q").direct(&Message::new("")).headers(), before), None);
+    }
+
+    #[test]
     fn names_lead_back_to_their_queue() {
         for group in [Group::Usual, Group::HighPriority, Group::Temporary(3)] {
             let way = Way::new("a.wait.b", Duration::from_millis(500), group);
             assert_eq!(destination_of(&way.first_stop()), Some("a.wait.b"));
-            assert!([way.exchange(), way.first_stop(), way.back()].iter().all(|name| is_on_a_way(name)));
+            assert!(
+                [way.first_stop(), way.back()].iter().chain(&way.exchange()).all(|name| is_on_a_way(name))
+            );
         }
-        assert_eq!(destination_of("q.wait.1000"), Some("q"));
+        assert_eq!(["q.wait.1000", "q.wait.1s", "q.wait.high.1s"].map(destination_of), [Some("q"); 3]);
         assert_eq!(["q.wait.failing", "q.wait.s", "q.wait.1s.dlq", "q"].map(destination_of), [None; 4]);
     }
 }

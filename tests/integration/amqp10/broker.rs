@@ -1,7 +1,7 @@
 //! The methods of `Broker`.
 
 use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
-use crate::support::rabbit::{Node, counts};
+use crate::support::rabbit::{Node, counts, creation};
 use crate::url;
 
 broker_tests! {
@@ -45,4 +45,21 @@ async fn dead_letters_that_return_to_a_slow_disk_are_counted() {
 async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
     let broker = windlass::open(&url(&Node::shared().await.uri())).await.unwrap();
     refused_names_leave_no_queue(&broker, &["amq.orders"]).await;
+}
+
+#[tokio::test]
+async fn a_queue_that_another_process_fails_to_create_loses_nothing() {
+    let node = Node::shared().await;
+    let broker = windlass::open(&url(&node.uri())).await.unwrap();
+    creation::a_queue_that_another_process_fails_to_create_loses_nothing(node, &broker).await;
+}
+
+#[tokio::test]
+async fn exclusive_queues_leave_no_exchange_behind() {
+    let node = Node::shared().await;
+    creation::exclusive_queues_leave_no_exchange_behind(
+        node,
+        &windlass::open(&url(&node.uri())).await.unwrap(),
+    )
+    .await;
 }

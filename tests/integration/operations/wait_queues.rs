@@ -80,7 +80,10 @@ async fn the_wait_queues_of_a_deleted_queue_are_listed() {
     let site = with_40_delayed().await;
     let raw = Raw::connect(&site.url).await;
     raw.channel().await.queue_delete("orders".into(), Default::default()).await.unwrap();
-    site.program.run("status --interval 0s").await.expect(0, &["orders.wait.3600s", "orders.wait.4096s"]);
+    site.program
+        .run("status --interval 0s")
+        .await
+        .expect(0, &["orders.wait.v2.3600s", "orders.wait.v2.4096s"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

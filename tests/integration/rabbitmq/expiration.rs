@@ -41,7 +41,7 @@ async fn retries_dead_letters_and_forwarded_copies_do_not_expire() {
     let raw = Raw::connect(&node.uri()).await;
     let source = broker.source("quotes").await.unwrap();
     let retry = Nack::retry_after(Duration::from_secs(3_600), "test");
-    for (nack, queue) in [(retry, "quotes.wait.3600s"), (Nack::dead_letter("test"), "quotes.dlq")] {
+    for (nack, queue) in [(retry, "quotes.wait.v2.3600s"), (Nack::dead_letter("test"), "quotes.dlq")] {
         broker.publish("quotes", Message::new("").with_expiration(Duration::from_secs(600))).await.unwrap();
         let delivery = receive(&source).await;
         source.nack(delivery.receipt, nack).await.unwrap();

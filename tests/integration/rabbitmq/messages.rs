@@ -271,10 +271,10 @@ async fn a_deleted_wait_queue_is_created_again() {
         let delivery = receive(&source).await;
         assert_eq!(delivery.message.attempt(), attempt);
         // The message has left this queue.
-        broker.delete_queue("waits.wait.10ms").await.unwrap();
+        broker.delete_queue("waits.wait.v2.10ms").await.unwrap();
         source.nack(delivery.receipt, Nack::retry_after(SOON, "test")).await.unwrap();
         // Without it, the retry would wait in the process, and arrive all the same.
-        until("the wait queue exists", async || broker.stats("waits.wait.10ms").await.is_ok()).await;
+        until("the wait queue exists", async || broker.stats("waits.wait.v2.10ms").await.is_ok()).await;
     }
 }
 
@@ -289,7 +289,7 @@ async fn thousands_of_retries_at_once_can_create_the_wait_queue() {
     let retried = join_all(deliveries.into_iter().map(nack)).await;
     let failed: Vec<_> = retried.into_iter().filter_map(Result::err).collect();
     assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed[0]);
-    until("the wait queue exists", async || broker.stats("crowd.wait.10ms").await.is_ok()).await;
+    until("the wait queue exists", async || broker.stats("crowd.wait.v2.10ms").await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -305,7 +305,7 @@ async fn a_message_is_kept_while_its_wait_queue_cannot_be_created() {
     assert_eq!((again.id(), again.attempt()), ("a", 2));
     until_some("retries wait in the broker", async || {
         retry(&source).await;
-        worker.stats("restricted.wait.10ms").await.ok()
+        worker.stats("restricted.wait.v2.10ms").await.ok()
     })
     .await;
 }

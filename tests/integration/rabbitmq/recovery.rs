@@ -530,7 +530,7 @@ async fn a_user_with_only_two_connections_still_gets_wait_queues() {
     broker.create_queue("jobs").await.unwrap();
     let source = broker.source("jobs").await.unwrap();
     retry_once(&broker, &source).await;
-    until_ready(&broker, "jobs.wait.10ms", 0).await;
+    until_ready(&broker, "jobs.wait.v2.10ms", 0).await;
 }
 
 #[tokio::test]

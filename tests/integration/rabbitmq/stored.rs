@@ -1,4 +1,4 @@
-//! The queues and headers of [formats 1, 2, 4, 5 and 7](crate::support::stored).
+//! The queues and headers of [formats 1, 2, 4, 5, 7 and 8](crate::support::stored).
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
 use crate::broker_with;
+use crate::support::rabbit::creation::own_objects;
 use crate::support::rabbit::stored::{
     ATTEMPT_2, assert_published, assert_reads_both_formats, assert_stored, dead_letter, store, take,
 };
@@ -79,7 +80,12 @@ async fn messages_and_retries_are_written_as_in_both_formats() {
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry_after(Duration::from_secs(3_600), "test")).await;
-    let retry = take(&raw, "stored.wait.3600s").await;
+    let mut retry = take(&raw, "stored.wait.v2.3600s").await;
+    // Format 8 adds these two.
+    let mut headers = retry.properties.headers().as_ref().unwrap().inner().clone();
+    assert_eq!(headers.remove("windlass-wait-for"), Some(AMQPValue::LongLongInt(3_600_000)));
+    recent(headers.remove("windlass-wait-since").unwrap().as_long_long_int().unwrap() as u64 / 1_000);
+    retry.properties = retry.properties.with_headers(headers.into());
     assert_stored(&retry, &[ATTEMPT_2, DIRECTIONS].concat());
     assert_eq!(retry.header("windlass-counted-for"), Some(&AMQPValue::LongString("2 0 stored".into())));
 }
@@ -110,35 +116,71 @@ async fn a_wait_queue_of_format_2_keeps_working() {
     assert_order(&nack_next(&broker, "limited-wait", Nack::dead_letter(cause())).await, (2, 0));
 }
 
+/// Declares the wait queue of format 7 for 100 ms, with its exchanges.
+async fn declare_wait_queue_of_format_7(node: &Node, queue: &str) {
+    let (management, name) = (node.management(), |label: &str| format!("{queue}.wait.{label}"));
+    let (wait, back) = (name("100ms"), name("back"));
+    for (exchange, alternate) in [(&name("in"), &name("in")), (&wait, &back)] {
+        let arguments = json!({"alternate-exchange": alternate});
+        let settings =
+            json!({"type": "headers", "durable": true, "auto_delete": true, "arguments": arguments});
+        management.request("PUT", &node.api_path("exchanges", exchange), Some(&settings)).await;
+    }
+    let (raw, mut arguments) = (Raw::connect(&node.uri()).await, wait_arguments(queue, 100).inner().clone());
+    arguments.remove("x-dead-letter-routing-key");
+    arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString(wait.as_str().into()));
+    raw.declare(&wait, QueueType::Quorum, arguments.into()).await;
+    for (exchange, header) in [(name("in"), "windlass-wait"), (wait.clone(), "windlass-wait-100ms")] {
+        let binding = json!({"arguments": {"x-match": "all", header: "100ms"}});
+        let path = format!("{}/{exchange}/q/{wait}", node.api_path("bindings", "e"));
+        management.request("POST", &path, Some(&binding)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_wait_queues_of_format_7_reach_the_next_claim_and_are_deleted_with_it() {
+    let (node, broker) = broker_with("any").await;
+    declare_wait_queue_of_format_7(node, "slot").await;
+    let source = broker.claim("slot").await.unwrap();
+    store(&Raw::connect(&node.uri()).await, "slot.wait.100ms", ATTEMPT_2).await;
+    assert_order(&receive(&source).await.message, (2, 0));
+
+    broker.delete_queue("slot").await.unwrap();
+    for kind in ["queues", "exchanges"] {
+        assert_eq!(own_objects(node, kind).await, [""; 0]);
+    }
+}
+
 /// The broker refuses a process that declares one of these with other settings.
 #[tokio::test]
-async fn a_way_is_declared_as_in_format_7() {
+async fn a_way_is_declared_as_in_format_8() {
     let (node, broker) = broker_with("way").await;
     broker.publish_after("way", order(), Duration::from_secs(33)).await.unwrap();
     let management = node.management();
     for (name, kind, internal, alternate) in [
-        ("way.wait.in", "headers", false, "way.wait.in"),
-        ("way.wait.32s", "headers", true, "way.wait.back"),
-        ("way.wait.back", "fanout", false, "way.wait.back"),
+        ("way.wait.v2.in", "headers", false, "way.wait.v2.in"),
+        ("way.wait.v2.32s", "headers", true, "way.wait.v2.back"),
+        ("way.wait.v2.back", "fanout", false, "way.wait.v2.back"),
     ] {
         let found = management.try_get(&node.api_path("exchanges", name)).await.unwrap();
         let settings = Value::from_iter(
             ["type", "durable", "auto_delete", "internal", "arguments"].map(|key| found[key].clone()),
         );
-        assert_eq!(settings, json!([kind, true, true, internal, {"alternate-exchange": alternate}]));
+        assert_eq!(settings, json!([kind, true, false, internal, {"alternate-exchange": alternate}]));
     }
-    let queue = management.try_get(&node.api_path("queues", "way.wait.32s")).await.unwrap();
+    let queue = management.try_get(&node.api_path("queues", "way.wait.v2.32s")).await.unwrap();
     let arguments = json!({
         "x-queue-type": "quorum",
         "x-message-ttl": 32_000,
-        "x-dead-letter-exchange": "way.wait.32s",
+        "x-dead-letter-exchange": "way.wait.v2.32s",
         "x-dead-letter-strategy": "at-least-once",
         "x-overflow": "reject-publish",
     });
     assert_eq!(queue["arguments"], arguments);
-    let bindings = management.try_get(&(node.api_path("queues", "way.wait.1s") + "/bindings")).await.unwrap();
+    let bindings =
+        management.try_get(&(node.api_path("queues", "way.wait.v2.1s") + "/bindings")).await.unwrap();
     let link =
-        bindings.as_array().unwrap().iter().find(|binding| binding["source"] == "way.wait.32s").unwrap();
+        bindings.as_array().unwrap().iter().find(|binding| binding["source"] == "way.wait.v2.32s").unwrap();
     assert_eq!(link["arguments"], json!({"x-match": "all", "windlass-wait-32s": "1s"}));
 }
 

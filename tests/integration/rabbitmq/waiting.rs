@@ -1,7 +1,7 @@
 //! Retries and delayed messages return on time, to their own queue, with their routing key and their priority.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
 use lapin::BasicProperties;
@@ -15,21 +15,19 @@ use windlass::source::{Nack, SourceOptions};
 use windlass::transfer::Transfer;
 use windlass::{Broker, ErrorKind, Message, MessageSource};
 
-use crate::foreign::{ALL, Foreign};
+use crate::foreign::{ALL, Foreign, NO_CONFIGURE};
+use crate::support::rabbit::creation::{self, beside_a_failing_creation, own_objects};
 use crate::support::rabbit::{Node, Raw, Series};
 use crate::support::{Logs, log_to, receive, until, until_some};
 use crate::{broker_with, until_ready};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
+/// A source takes a message that is this early for one from a host with another clock.
+const CLOCK_SKEW: Duration = Duration::from_millis(100);
+
 /// Passes two wait queues.
 const SOON: Duration = Duration::from_millis(40);
-
-async fn names(node: &Node, kind: &str) -> Vec<String> {
-    let all = node.management().try_get(node.api_path(kind, "").trim_end_matches('/')).await.unwrap();
-    let names = all.as_array().unwrap().iter().map(|found| found["name"].as_str().unwrap().to_owned());
-    names.filter(|name| name.contains(".wait.")).collect()
-}
 
 fn with_priority(priority: u8) -> Message {
     Message::new("").with_metadata(Properties::default().with_priority(priority))
@@ -146,7 +144,9 @@ async fn a_handler_sees_nothing_of_the_wait() {
     let source = broker.source("plain").await.unwrap();
     broker.publish("plain", "").await.unwrap();
     source.ack(receive(&source).await.receipt).await.unwrap();
-    assert_eq!(names(node, "queues").await, [""; 0], "no message has failed");
+    for kind in ["queues", "exchanges"] {
+        assert_eq!(own_objects(node, kind).await, [""; 0], "no message has failed");
+    }
 
     broker.publish_after("plain", "", SOON).await.unwrap();
     let message = receive(&source).await.message;
@@ -211,7 +211,7 @@ async fn a_thousand_random_delays_of_up_to_a_year_share_26_wait_queues() {
     try_join_all((1..=1_000).map(|number| broker.publish_after("reminders", "", delay(number))))
         .await
         .unwrap();
-    assert_eq!(names(node, "queues").await.len(), 26);
+    assert_eq!(own_objects(node, "queues").await.len(), 26);
     let plan = Plan::delete_queue(&broker, "reminders", &SourceOptions::default()).await.unwrap();
     assert_eq!(plan.count(), 1_000);
 }
@@ -252,7 +252,7 @@ async fn a_priority_holds_no_other_message_back() {
 async fn emptying_and_deleting_a_queue_reach_its_delayed_messages_without_the_management_api() {
     let (node, broker) = broker_with("doomed").await;
     let options = SourceOptions::default();
-    Foreign::new("doomed.wait.5s", json!({})).await.fill(0..1, 1).await;
+    Foreign::new("doomed.wait.v2.5s", json!({})).await.fill(0..1, 1).await;
     let highest = if node.series() < Series(4, 0) { 0 } else { 9 };
     for message in [Message::new(""), with_priority(highest)] {
         broker.publish_after("doomed", message, HOUR).await.unwrap();
@@ -262,12 +262,12 @@ async fn emptying_and_deleting_a_queue_reach_its_delayed_messages_without_the_ma
     }
     broker.publish_after("doomed", "", HOUR).await.unwrap();
     broker.delete_queue("doomed").await.unwrap();
-    assert_eq!(names(node, "queues").await, ["doomed.wait.5s"], "another program's queue stays");
-    assert_eq!(names(node, "exchanges").await, [""; 0]);
+    assert_eq!(own_objects(node, "queues").await, ["doomed.wait.v2.5s"], "another program's queue stays");
+    assert_eq!(own_objects(node, "exchanges").await, [""; 0]);
 
     let error = broker.publish_after("doomed", "", HOUR).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unroutable, "{error}");
-    assert_eq!(names(node, "exchanges").await, [""; 0]);
+    assert_eq!(own_objects(node, "exchanges").await, [""; 0]);
 }
 
 #[tokio::test]
@@ -280,10 +280,12 @@ async fn a_source_binds_a_queue_that_another_program_has_replaced() {
 
     let source = queue.connect(ALL).await.source("replaced").await.unwrap();
     source.ack(receive(&source).await.receipt).await.unwrap();
-    let is_bound = async || names(queue.node, "exchanges").await.contains(&"replaced.wait.back".to_owned());
+    let path = queue.node.api_path("exchanges", "replaced.wait.v2.back") + "/bindings/source";
+    let is_bound =
+        async || queue.node.management().try_get(&path).await.is_some_and(|found| found != json!([]));
     until("the way is whole", is_bound).await;
     queue
-        .publish_to("replaced.wait.back", "any", BasicProperties::default().with_message_id("due".into()))
+        .publish_to("replaced.wait.v2.back", "any", BasicProperties::default().with_message_id("due".into()))
         .await;
     assert_eq!(receive(&source).await.message.id(), "due");
 }
@@ -300,7 +302,7 @@ async fn an_alternate_exchange_from_a_policy_takes_no_delayed_message() {
     for count in 1..=2 {
         broker.publish_after("strict", "", Duration::from_millis(10)).await.unwrap();
         until_ready(&broker, "strict", count).await;
-        broker.delete_queue("strict.wait.10ms").await.unwrap();
+        broker.delete_queue("strict.wait.v2.10ms").await.unwrap();
     }
     unrouted.until_counts(0, 0).await;
 }
@@ -316,14 +318,86 @@ async fn replicas_that_create_the_same_wait_queues_at_once_lose_no_time() {
 }
 
 #[tokio::test]
-async fn the_exclusive_queue_of_another_program_refuses_a_delayed_message() {
+async fn a_queue_that_another_process_fails_to_create_loses_nothing() {
+    let (node, broker) = broker_with("any").await;
+    creation::a_queue_that_another_process_fails_to_create_loses_nothing(node, &broker).await;
+}
+
+#[tokio::test]
+async fn a_wait_queue_that_another_process_fails_to_create_loses_nothing() {
+    let (node, broker) = broker_with("orders").await;
+    let publish = broker.publish_after("orders", "", Duration::from_millis(10));
+    beside_a_failing_creation(node, "orders", "orders.wait.v2.10ms", publish).await.unwrap();
+    until_ready(&broker, "orders", 1).await;
+}
+
+#[tokio::test]
+async fn exclusive_queues_leave_no_exchange_behind() {
+    let (node, broker) = broker_with("any").await;
+    creation::exclusive_queues_leave_no_exchange_behind(node, &broker).await;
+}
+
+#[tokio::test]
+async fn the_exclusive_queue_of_another_program_takes_a_delayed_message() {
     let (node, broker) = broker_with("any").await;
     let raw = Raw::connect(&node.uri()).await;
     let exclusive = lapin::options::QueueDeclareOptions { exclusive: true, ..Default::default() };
     raw.channel().await.queue_declare("private".into(), exclusive, Default::default()).await.unwrap();
-    let error = broker.publish_after("private", "", SOON).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Refused && error.to_string().contains("exclusive"), "{error}");
-    assert_eq!(names(node, "exchanges").await, [""; 0]);
+    broker.publish_after("private", "", SOON).await.unwrap();
+    until_some("the message arrives", || raw.get("private")).await;
+    assert_eq!(own_objects(node, "exchanges").await, [""; 0]);
+}
+
+/// Publishes a message with a delay under a policy that sets a TTL for all queues. Returns a source and the start.
+async fn publish_under_policy(ttl_millis: u32, delay: Duration) -> (Arc<dyn MessageSource>, Instant) {
+    let (node, broker) = broker_with("timed").await;
+    let policy = json!({"pattern": ".*", "definition": {"message-ttl": ttl_millis}, "apply-to": "queues"});
+    node.management().request("PUT", &node.api_path("policies", "ttl"), Some(&policy)).await;
+    let (source, start) = (broker.source("timed").await.unwrap(), SystemClock.now());
+    broker.publish_after("timed", "", delay).await.unwrap();
+    (source, start)
+}
+
+#[tokio::test]
+async fn a_policy_with_a_short_ttl_ends_no_delay_early() {
+    let (source, start) = publish_under_policy(900, Duration::from_secs(3)).await;
+    assert_eq!(receive(&source).await.message.attempt(), 1);
+    assert!(SystemClock.now() - start >= Duration::from_secs(3) - CLOCK_SKEW);
+}
+
+#[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
+async fn an_hour_does_not_end_after_the_five_seconds_of_a_policy() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (source, _) = publish_under_policy(5_000, HOUR).await;
+    tokio::select! {
+        early = source.receive() => panic!("{early:?}"),
+        () = until("the source warns", async || logs.count("has arrived early") == 1) => {}
+    }
+    let raw = Raw::connect(&Node::shared().await.uri()).await;
+    until("the message waits again", async || raw.count("timed.wait.v2.2048s").await == Some((1, 0))).await;
+}
+
+#[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_deleted_wait_queue_ends_no_delay_early() {
+    let (_, broker) = broker_with("timed").await;
+    let (source, start) = (broker.source("timed").await.unwrap(), SystemClock.now());
+    broker.publish_after("timed", "", Duration::from_secs(7)).await.unwrap();
+    broker.delete_queue("timed.wait.v2.2s").await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    assert!(SystemClock.now() - start >= Duration::from_secs(7) - CLOCK_SKEW);
+}
+
+#[tokio::test]
+async fn the_first_refusal_of_a_delay_has_the_missing_grant() {
+    let broker = Foreign::new("orders", json!({})).await.connect(NO_CONFIGURE).await;
+    let error = broker.publish_after("orders", "", SOON).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Refused && !error.is_transient(), "{error}");
+    for part in ["lacks the `configure` permission", "set_permissions", r"'CONFIGURE|^orders\.wait\.'"] {
+        assert!(error.to_string().contains(part), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -368,6 +442,6 @@ async fn another_client_sees_only_the_last_wait_in_the_history_of_a_retry() {
     };
     let field = |name: &str| &death.as_field_table().unwrap().inner()[name];
     let text = |name| field(name).as_long_string().unwrap().to_string();
-    assert_eq!([text("queue"), text("reason")], ["billing.wait.500ms", "expired"]);
+    assert_eq!([text("queue"), text("reason")], ["billing.wait.v2.500ms", "expired"]);
     assert_eq!(field("count").as_long_long_int(), Some(1));
 }

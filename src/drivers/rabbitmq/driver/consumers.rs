@@ -249,6 +249,9 @@ impl RabbitDriver {
             if self.declare_exclusive(channel, "close").await.is_err() {
                 return Ok(());
             }
+            if matches!(self.access, Access::Claimed) {
+                Box::pin(self.release_claim()).await;
+            }
             let _ = channel.queue_delete((&*self.queue()).into(), Default::default()).await;
         }
         // The reply comes after the broker has processed all earlier acks.

@@ -1,14 +1,14 @@
 //! Replaces a delivery with a copy, and creates the queue for it.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::rabbitmq_rules::wait::{Group, Way};
+use crate::drivers::rabbitmq_rules::lock::LastSeen;
+use crate::drivers::rabbitmq_rules::restorer::Via;
+use crate::drivers::rabbitmq_rules::wait::{Group, Sender, Way, WayBuilder};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::rabbitmq::LOG;
@@ -30,8 +30,7 @@ pub(super) struct Copies {
     publishing_to_exchange: Refusal,
     publishing_on_way: Refusal,
     creating_dead_letter_queue: Refusal,
-    /// The outcome of creating the dead-letter queue. All copies that wait for it share one command.
-    declaring: Mutex<Arc<OnceCell<Result<()>>>>,
+    dead_letter_queue: LastSeen,
 }
 
 /// The last refusal of a command, and the time until which it stands. Each refusal costs a channel.
@@ -81,13 +80,8 @@ impl RabbitDriver {
         };
         let way = Way::new(queue, delay, group);
         let journey = Journey::new(&way, copy);
-        self.state().has_used_way = true;
         let publish = || self.publish_copy(journey.target(), &journey.message);
-        self.client
-            .ways
-            .send(&way, self.client.commands(queue, Duration::ZERO), publish)
-            .await
-            .map_err(refuse_at_connection_limit)?;
+        self.client.ways.send(&way, Sender::Source, self.client.commands(queue), publish).await?;
         self.ack_original(token)
     }
 
@@ -96,30 +90,40 @@ impl RabbitDriver {
         match self.access {
             Access::Subscribed(_) | Access::Declared(_) => true,
             Access::Claimed => false,
-            // A temporary wait queue would drop a retry that a full queue refuses.
-            Access::Shared => self.client.restorer.with_record(|record| {
-                record
-                    .queue(&self.queue)
-                    .is_some_and(|queue| queue.auto_delete && queue.arguments.get("x-overflow").is_none())
-            }),
+            Access::Shared => self.client.has_declared_temporary(&self.queue),
         }
     }
 
     /// Lets waiting messages reach a queue that may have been replaced. A user who may not bind it gets the error at the
     /// first retry.
     pub(super) async fn rebind_way(&self) {
-        // No other process delays a message for a subscriber, and the tools read dead letters with few permissions.
-        let is_private = matches!(self.access, Access::Subscribed(_));
-        let has_dead_letters = self.options.dead_letters_of(&self.queue) == self.queue;
-        let may_have_waited = self.state().has_used_way || !(is_private || has_dead_letters);
-        if !may_have_waited || !std::mem::take(&mut self.state().needs_rebind) {
+        if !std::mem::take(&mut self.state().needs_rebind) {
             return;
         }
-        if let Err(error) = Box::pin(self.client.rebind(&self.queue())).await {
+        let commands = self.client.commands(&self.queue);
+        let bound = match self.access {
+            Access::Claimed => Box::pin(WayBuilder::claim(&self.queue, commands)).await,
+            // The tools read dead letters with few permissions.
+            Access::Shared if self.options.dead_letters_of(&self.queue) != self.queue => {
+                Box::pin(WayBuilder::rebind(&self.queue, commands)).await
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = bound {
             self.state().needs_rebind = error.is_transient();
             tracing::debug!(
                 target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
                 "cannot bind the queue for its delayed messages"
+            );
+        }
+    }
+
+    /// Deletes the exchange that [`rebind_way`](Self::rebind_way) has created for a claimed queue.
+    pub(super) async fn release_claim(&self) {
+        if let Err(error) = WayBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await {
+            tracing::debug!(
+                target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
+                "the exchange for delayed messages stays for the next owner"
             );
         }
     }
@@ -134,13 +138,22 @@ impl RabbitDriver {
 
     /// Publishes a dead letter to a queue. Creates a missing queue, unless it belongs to another program.
     pub(super) async fn store(&self, queue: &str, copy: &Message) -> Result<()> {
-        let is_ours = queue != self.queue() && !self.setup().dead_letters.is_chosen;
-        match self.publish_copy(Target::Queue(queue), copy).await {
-            Err(error) if error.kind() == ErrorKind::Unroutable && is_ours => {
-                self.declare(queue).await?;
-                self.publish_copy(Target::Queue(queue), copy).await
+        if queue == self.queue() || self.setup().dead_letters.is_chosen {
+            return self.publish_copy(Target::Queue(queue), copy).await;
+        }
+        let Copies { dead_letter_queue, creating_dead_letter_queue, .. } = &self.copies;
+        let store = async || {
+            let check = creating_dead_letter_queue.guard(Box::pin(self.ensure_exists(queue)));
+            dead_letter_queue.check_if_due(check).await?;
+            self.publish_copy(Target::Queue(queue), copy).await
+        };
+        let start = SystemClock.now();
+        match store().await {
+            Err(error) if error.kind() == ErrorKind::Unroutable => {
+                dead_letter_queue.forget_before(start).await;
+                store().await
             }
-            published => published,
+            stored => stored,
         }
     }
 
@@ -168,15 +181,15 @@ impl RabbitDriver {
         }
     }
 
-    async fn declare(&self, queue: &str) -> Result<()> {
-        let outcome = {
-            let mut declaring = self.copies.declaring.lock();
-            if declaring.initialized() {
-                *declaring = Arc::default();
-            }
-            Arc::clone(&declaring)
-        };
-        let declare = || Box::pin(self.client.declare_dead_letter_queue(queue));
-        outcome.get_or_init(|| self.copies.creating_dead_letter_queue.guard(declare())).await.clone()
+    /// Waits for another replica that creates the dead-letter queue, or else creates a missing one.
+    async fn ensure_exists(&self, queue: &str) -> Result<()> {
+        let mut session = self.client.session("dead-letter");
+        session.lock(Via::Consuming, queue).await?;
+        let exists = self.client.may_exist("dead-letter", queue).await;
+        session.end().await;
+        if exists? {
+            return Ok(());
+        }
+        self.client.declare_dead_letter_queue(queue).await.map_err(|error| error.with_context("queue", queue))
     }
 }

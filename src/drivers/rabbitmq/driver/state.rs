@@ -25,8 +25,6 @@ pub(super) struct State {
     pub(super) may_lack_bindings: bool,
     /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
     pub(super) needs_rebind: bool,
-    /// True once a copy has taken a [way](crate::drivers::rabbitmq_rules::wait) to the queue.
-    pub(super) has_used_way: bool,
     /// True if the last inspection has found the arguments of the queue.
     pub(super) sees_arguments: bool,
     /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
@@ -48,7 +46,6 @@ impl State {
             is_outdated: false,
             may_lack_bindings: false,
             needs_rebind: false,
-            has_used_way: false,
             is_claiming,
             is_closed: false,
         }

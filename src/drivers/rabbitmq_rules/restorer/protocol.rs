@@ -18,6 +18,12 @@ pub(crate) trait Requests: Send {
     /// Declares objects. Fails only if the broker is not reached.
     fn restore<'a>(&'a mut self, via: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>>;
 
+    /// Like [`restore`](Self::restore), for a queue that is missing. Other replicas create it at the same time, so it needs its
+    /// [lock](crate::drivers::rabbitmq_rules::lock).
+    fn create<'a>(&'a mut self, via: Via, queue: &'a Object) -> BoxFuture<'a, Result<Vec<Declared>>> {
+        self.restore(via, std::slice::from_ref(queue))
+    }
+
     /// Returns true for each queue that is known to be missing. An error is about the first one.
     fn lacks_queues<'a>(&'a mut self, via: Via, queues: &'a [String]) -> BoxFuture<'a, Result<Vec<bool>>>;
 

@@ -26,7 +26,11 @@ impl Restorer {
         }
         self.prepare_exchanges(requests, &mut objects).await;
         let lost = self.find_lost_queues(requests, via, &mut objects).await;
-        let mut answers = requests.restore(via, &objects).await?;
+        let is_lost = |object: &Object| matches!(object, Object::Queue(queue) if lost.contains(&queue.name));
+        let mut answers = match objects.iter().position(is_lost) {
+            Some(0) => requests.create(via, &objects[0]).await?,
+            first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
+        };
         self.verify_exchanges(requests, &objects, &mut answers).await?;
 
         let mut state = self.state();

@@ -1,4 +1,7 @@
 //! Declares the parts of a way before a message takes it. A driver adds only its [`Commands`].
+//!
+//! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
+//! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,44 +10,59 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::parts::Part;
-use super::{Group, LONGEST_NAME, Way};
+use super::{ENTRANCE, Group, Way};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::rabbitmq_rules::rabbitmqctl::{escape, quote};
+use crate::drivers::rabbitmq_rules::lock::{self, Locking};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
 use crate::error::{Error, ErrorKind, Result};
-use crate::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+
+pub(crate) const DECLARE_WAIT_QUEUE: &str = "declare wait queue";
 
 /// The time for which a refused declaration is not sent again, because the broker logs each one.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
 
-/// The time for which a new consumer waits for the binding of its queue.
-const REBIND_LIMIT: Duration = Duration::from_secs(2);
+/// The time for which a source that starts or ends waits for the binding of its queue.
+const BINDING_LIMIT: Duration = Duration::from_secs(2);
 
-/// The longest wait for a lock. The broker can keep that of a lost node until the node returns.
-const LOCK_LIMIT: Duration = Duration::from_secs(10);
-const LOCK_PAUSE: Duration = Duration::from_millis(100);
+/// The time for which a retry waits for its declarations. The engine requeues it after 10 s, which skips its delay.
+const RETRY_LIMIT: Duration = Duration::from_secs(5);
 
-/// The I/O that a driver gives to the [`WayBuilder`].
-pub(crate) trait Commands: Send {
-    /// Declares objects in their order. Returns `AlreadyClaimed` for the exclusive queue of another connection.
+/// The pause between two attempts to reach the broker.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The I/O that a driver gives to the [`WayBuilder`], for the ways of one queue.
+pub(crate) trait Commands: Locking {
+    /// Waits until the queue is restored after a lost connection, which may need its lock.
+    fn catch_up(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns `NotFound` if the queue is missing, and `AlreadyClaimed` if it is exclusive to another connection.
+    fn look_up(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    fn has_exchange(&mut self, exchange: &str) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Declares objects in their order.
     fn declare(&mut self, via: Via, objects: &[Object]) -> impl Future<Output = Result<()>> + Send;
 
-    /// Declares the exchange that leads to the queue itself, and its binding.
-    fn bind_back(
-        &mut self,
-        exchange: ExchangeSpec,
-        binding: BindingSpec,
-    ) -> impl Future<Output = Result<()>> + Send;
+    fn delete_exchange(&mut self, exchange: &str) -> impl Future<Output = Result<()>> + Send;
 
-    /// Deletes an exclusive queue of [`Via::Separate`].
-    fn unlock(&mut self, queue: &str) -> impl Future<Output = Result<()>> + Send;
+    /// Releases the lock and its connection. A connection limit may leave no room for publishing until then.
+    fn end(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// The origin of a message, which decides what happens if the broker cannot declare its way just now.
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// Waits for a lost connection for up to this time.
+    Publisher(Duration),
+    /// Soon gets a transient `Refused`, with which a retry waits in the process.
+    Source,
 }
 
 /// Remembers what this process has declared for the ways of each queue.
 #[derive(Default)]
 pub(crate) struct WayBuilder(Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>);
 
-/// Its lock is held during the declarations, so that concurrent messages share them, and keep their order.
+/// Its mutex is held during the declarations, so that concurrent messages share them, and keep their order.
 #[derive(Default)]
 struct Declared {
     at: HashMap<Part, Instant>,
@@ -54,16 +72,19 @@ struct Declared {
 
 impl WayBuilder {
     /// Declares the missing parts of a way, and calls `publish`. Repeats both once if someone has deleted a part.
+    ///
+    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has [claimed](Self::claim) it.
     pub(crate) async fn send<F: Future<Output = Result<()>>>(
         &self,
         way: &Way<'_>,
+        sender: Sender,
         mut commands: impl Commands,
         publish: impl Fn() -> F,
     ) -> Result<()> {
         let mut is_first = true;
         loop {
             let start = SystemClock.now();
-            let sent = match self.build(way, &mut commands).await {
+            let sent = match self.build_for(sender, way, &mut commands).await {
                 Ok(()) => publish().await,
                 failed => failed,
             };
@@ -76,18 +97,26 @@ impl WayBuilder {
         }
     }
 
-    /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
-    ///
-    /// Only a refused command could show that none are waiting, and the broker would log that. So a source calls this for
-    /// any queue, and again after a transient error.
-    pub(crate) async fn rebind(&self, queue: &str, mut commands: impl Commands) -> Result<()> {
-        let rebind = async {
-            self.of(queue).lock().await.at.remove(&Part::Back);
-            self.build(&Way::back_to(queue), &mut commands).await
-        };
-        within(&SystemClock, REBIND_LIMIT, rebind)
-            .await
-            .unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "bind")))
+    async fn build_for(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+        match sender {
+            Sender::Publisher(patience) => {
+                let end = after(SystemClock.now(), patience);
+                loop {
+                    match self.build(way, commands).await {
+                        Err(error) if error.kind() == ErrorKind::Disconnected && SystemClock.now() < end => {
+                            SystemClock.sleep(PAUSE).await;
+                        }
+                        built => return built,
+                    }
+                }
+            }
+            Sender::Source => {
+                limited(RETRY_LIMIT, self.build(way, commands)).await.map_err(|error| match error.kind() {
+                    ErrorKind::Disconnected | ErrorKind::Timeout => not_ready(error),
+                    _ => error,
+                })
+            }
+        }
     }
 
     async fn build(&self, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
@@ -96,19 +125,50 @@ impl WayBuilder {
         let mut declared = declared.lock().await;
         let now = SystemClock.now();
         let missing = Vec::from_iter(way.parts().filter(|part| !declared.trusts(*part, now)));
+        if missing.is_empty() {
+            return Ok(());
+        }
         let mut failures = missing.iter().filter_map(|part| declared.failures.get(part));
         if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
             return Err(error.clone());
         }
-        // The links share one round trip.
-        for step in
-            missing.chunk_by(|one, next| matches!((one, next), (Part::Link { .. }, Part::Link { .. })))
-        {
-            let result = Box::pin(declare(way, step, commands)).await;
-            declared.note(step, &result, SystemClock.now());
-            result?;
+        Box::pin(async {
+            let built = declared.add(way, &missing, commands).await;
+            commands.end().await;
+            built
+        })
+        .await
+    }
+
+    /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
+    pub(crate) async fn rebind(queue: &str, mut commands: impl Commands) -> Result<()> {
+        let binding = [Way::back_to(queue).back_binding()];
+        match limited(BINDING_LIMIT, commands.declare(Via::Consuming, &binding)).await {
+            // No message has waited.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            bound => bound,
         }
-        Ok(())
+    }
+
+    /// Lets delayed messages reach a queue that `claim` has just created. No other connection can bind it.
+    pub(crate) async fn claim(queue: &str, mut commands: impl Commands) -> Result<()> {
+        let way = Way::back_to(queue);
+        let bind = async {
+            commands.declare(Via::Consuming, &way.objects(Part::Back)).await?;
+            for group in Group::LASTING {
+                if commands.has_exchange(&group.format_7_name(queue, ENTRANCE)).await? {
+                    // This exchange is auto-delete, but it has lost its binding with the last queue, so nothing deletes it now.
+                    return commands.declare(Via::Consuming, &way.format_7_back_objects()).await;
+                }
+            }
+            Ok(())
+        };
+        limited(BINDING_LIMIT, bind).await
+    }
+
+    /// Undoes [`claim`](Self::claim), before the queue is deleted. Due messages wait for its next owner.
+    pub(crate) async fn release_claim(queue: &str, mut commands: impl Commands) -> Result<()> {
+        limited(BINDING_LIMIT, commands.delete_exchange(&Way::back_to(queue).back())).await
     }
 
     fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
@@ -116,12 +176,14 @@ impl WayBuilder {
         if let Some(declared) = queues.get(queue) {
             return Arc::clone(declared);
         }
-        // A sweep before each growth costs no more than the growth. Each message needs `Part::Back`.
+        // A sweep before each growth costs no more than the growth. Each message needs one of these parts.
         if queues.len() == queues.capacity() {
             let now = SystemClock.now();
+            let is_in_use = |found: &Declared| {
+                [Part::Back, Part::Destination].iter().any(|part| found.trusts(*part, now))
+            };
             queues.retain(|_, declared| {
-                Arc::strong_count(declared) > 1
-                    || declared.try_lock().is_ok_and(|found| found.trusts(Part::Back, now))
+                Arc::strong_count(declared) > 1 || declared.try_lock().is_ok_and(|found| is_in_use(&found))
             });
         }
         Arc::clone(queues.entry(queue.to_owned()).or_default())
@@ -133,16 +195,44 @@ impl Declared {
         self.at.get(&part).is_some_and(|at| now < after(*at, part.trusted_for()))
     }
 
-    fn note(&mut self, parts: &[Part], result: &Result<()>, now: Instant) {
+    /// Declares the `missing` parts of a way, and notes the result of each.
+    async fn add(&mut self, way: &Way<'_>, missing: &[Part], commands: &mut impl Commands) -> Result<()> {
+        commands.catch_up().await?;
+        let creates_quorum_queue =
+            !way.is_temporary() && missing.iter().any(|part| matches!(part, Part::Queue(..)));
+        let via = if creates_quorum_queue { Via::Separate } else { Via::Consuming };
+        match missing {
+            [Part::Destination, ..] => {
+                self.note(Part::Destination, find_destination(way, commands).await.map(drop))?
+            }
+            _ if way.is_temporary() => {}
+            [Part::Back] => return self.note(Part::Back, renew_back(way, commands).await),
+            // Even a recent exchange may have ended with an earlier queue of this name.
+            _ => self.note(Part::Back, lock_and_declare_back(way, via, commands).await)?,
+        }
+        for &part in missing.iter().filter(|part| !matches!(part, Part::Destination | Part::Back)) {
+            self.note(part, commands.declare(via, &way.objects(part)).await)?;
+        }
+        Ok(())
+    }
+
+    /// Remembers the result of a declaration, and returns it.
+    fn note(&mut self, part: Part, result: Result<()>) -> Result<()> {
+        let now = SystemClock.now();
         self.at.retain(|part, at| now < after(*at, part.trusted_for()));
         self.failures.retain(|_, (end, _)| now <= after(*end, REFUSAL_TIME));
-        match result {
-            Ok(()) => self.at.extend(parts.iter().map(|part| (*part, now))),
+        match &result {
+            Ok(()) => {
+                self.at.insert(part, now);
+            }
             Err(error) => {
-                let end = if error.kind() == ErrorKind::Refused { after(now, REFUSAL_TIME) } else { now };
-                self.failures.extend(parts.iter().map(|part| (*part, (end, error.clone()))));
+                let stands = matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed);
+                self.at.remove(&part);
+                self.failures
+                    .insert(part, (if stands { after(now, REFUSAL_TIME) } else { now }, error.clone()));
             }
         }
+        result
     }
 
     /// Forgets what was declared before `start`, and keeps what a concurrent call has declared again since.
@@ -152,71 +242,55 @@ impl Declared {
     }
 }
 
+/// Returns true if this process can bind the queue, and `Unroutable` if that is missing.
+async fn find_destination(way: &Way<'_>, commands: &mut impl Commands) -> Result<bool> {
+    match commands.look_up().await {
+        Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(false),
+        // A connect does not find a virtual host.
+        Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => {
+            Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", way.queue))
+        }
+        found => found.map(|()| true),
+    }
+}
+
+/// Repeats the binding of the queue. That needs no lock, because it ends with the queue.
+async fn renew_back(way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+    match commands.declare(Via::Consuming, &[way.back_binding()]).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            lock_and_declare_back(way, Via::Consuming, commands).await
+        }
+        // The exchange exists, so the owner of the queue has claimed it.
+        Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(()),
+        bound => bound,
+    }
+}
+
+async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
+    lock::acquire(commands, via, DECLARE_WAIT_QUEUE, way.queue).await?;
+    if find_destination(way, commands).await? {
+        commands.declare(Via::Consuming, &way.objects(Part::Back)).await
+    } else if commands.has_exchange(&way.back()).await? {
+        Ok(())
+    } else {
+        let text = "the queue is exclusive to another connection";
+        Err(Error::new(ErrorKind::AlreadyClaimed, "publish").with_message(text))
+    }
+}
+
+async fn limited(limit: Duration, commands: impl Future<Output = Result<()>>) -> Result<()> {
+    let done = within(&SystemClock, limit, commands).await;
+    done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, DECLARE_WAIT_QUEUE)))
+}
+
 fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound)
 }
 
-async fn declare(way: &Way<'_>, parts: &[Part], commands: &mut impl Commands) -> Result<()> {
-    let mut objects = Vec::new();
-    for &part in parts {
-        match part {
-            Part::Back => {
-                let (exchange, binding) = way.back_objects();
-                commands.bind_back(exchange, binding).await?;
-            }
-            Part::Queue(Group::Temporary(_), delay) => objects.extend(way.queue_objects(delay)),
-            Part::Queue(_, delay) => {
-                let name = format!("{}.lock", way.name(delay));
-                let is_locked = lock(&name, commands).await?;
-                let declared = commands.declare(Via::Separate, &way.queue_objects(delay)).await;
-                let unlocked = if is_locked { commands.unlock(&name).await } else { Ok(()) };
-                declared.and(unlocked)?;
-            }
-            Part::Link { from, to, .. } => objects.extend(way.link_objects(from, to)),
-        }
-    }
-    if objects.is_empty() { Ok(()) } else { commands.declare(Via::Consuming, &objects).await }
-}
-
-/// Waits until no other process creates a wait queue. Returns false if this one goes on without the lock.
-///
-/// A second declaration of a quorum queue returns before the first has started it. Until then, the queue refuses messages.
-/// Before RabbitMQ 4.3, it then takes some without its TTL, which never expire, and block all later ones.
-async fn lock(name: &str, commands: &mut impl Commands) -> Result<bool> {
-    if name.len() > LONGEST_NAME {
-        return Ok(false);
-    }
-    let lock = [Object::Queue(QueueSpec::exclusive(name))];
-    let end = after(SystemClock.now(), LOCK_LIMIT);
-    loop {
-        match commands.declare(Via::Separate, &lock).await {
-            Err(error) if error.kind() == ErrorKind::AlreadyClaimed && SystemClock.now() < end => {
-                SystemClock.sleep(LOCK_PAUSE).await;
-            }
-            // The declaration of the wait queue reports a refusal that also concerns it.
-            Err(error) if matches!(error.kind(), ErrorKind::AlreadyClaimed | ErrorKind::Refused) => {
-                return Ok(false);
-            }
-            locked => return locked.map(|()| true),
-        }
-    }
-}
-
-/// Adds the fix to the refusal of a part. Errors contain no user name, and AMQP does not show the present patterns.
-pub(crate) fn permission_refused(virtual_host: &str, queue: &str, refusal: Error) -> Error {
-    let (virtual_host, pattern) = (quote(virtual_host), escape(queue));
-    let configure = quote(&format!(r"CONFIGURE|^{pattern}\.wait\."));
-    let write = quote(&format!(r"WRITE|^{pattern}$|^{pattern}\.wait\."));
-    let read = quote(&format!(r"READ|^{pattern}\.wait\."));
-    let text = format!(
-        "the user lacks a permission to delay a message of queue {queue:?}, or to return it there; run \
-         `rabbitmqctl set_permissions --vhost={virtual_host} USER {configure} {write} {read}`, with the user and \
-         its present patterns in place of the capitals (^$ for an empty pattern)"
-    );
-    Error::new(ErrorKind::Refused, refusal.operation())
-        .with_message(text)
-        .with_source(refusal)
-        .with_transient(false)
+fn not_ready(cause: Error) -> Error {
+    let text =
+        "the wait queue is not ready yet; if this goes on, check the load and the limits of the broker";
+    Error::new(ErrorKind::Refused, DECLARE_WAIT_QUEUE).with_message(text).with_source(cause)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 mod cluster;
 pub mod copies;
 pub mod counts;
+pub mod creation;
 pub mod limits;
 mod management;
 mod node;

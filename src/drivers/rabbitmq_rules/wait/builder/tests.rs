@@ -1,43 +1,79 @@
-use std::future::ready;
+use std::future::{pending, ready};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::{Commands, Error, ErrorKind, Group, Object, Result, Via, Way, WayBuilder, permission_refused};
-use crate::topology::{BindingSpec, ExchangeSpec};
+use super::{Commands, Error, ErrorKind, Group, Locking, Object, Result, Sender, Via, Way, WayBuilder};
+use crate::drivers::rabbitmq_rules::lock::Attempt;
+use crate::topology::QueueSpec;
 
-/// Records the names of the declared queues.
+/// Records the names of the declared queues, and the uses of the lock.
 #[derive(Default)]
 struct Broker {
-    queues: Mutex<Vec<String>>,
-    refusal: Option<ErrorKind>,
+    calls: Mutex<Vec<String>>,
+    look_up_error: Option<ErrorKind>,
+    queue_error: Option<ErrorKind>,
+    hangs: bool,
+}
+
+fn fail(kind: Option<ErrorKind>) -> Result<()> {
+    kind.map_or(Ok(()), |kind| Err(Error::new(kind, "test")))
+}
+
+impl Locking for &Broker {
+    async fn consume_lock(&mut self, _: Via, _: &QueueSpec) -> Result<Attempt> {
+        self.calls.lock().push("lock".into());
+        if self.hangs { pending().await } else { Ok(Attempt::Consumers(1)) }
+    }
+
+    async fn release_lock(&mut self) {}
 }
 
 impl Commands for &Broker {
+    async fn catch_up(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    async fn look_up(&mut self) -> Result<()> {
+        fail(self.look_up_error)
+    }
+
+    async fn has_exchange(&mut self, _: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     async fn declare(&mut self, _: Via, objects: &[Object]) -> Result<()> {
         tokio::task::yield_now().await;
         for object in objects {
-            if let Object::Queue(queue) = object {
-                self.queues.lock().push(queue.name.clone());
+            match object {
+                Object::Queue(queue) => {
+                    self.calls.lock().push(queue.name.clone());
+                    fail(self.queue_error)?;
+                }
+                Object::Exchange(exchange) => assert!(!exchange.auto_delete, "{exchange}"),
+                Object::Binding(_) => {}
             }
         }
-        self.refusal.map_or(Ok(()), |kind| Err(Error::new(kind, "declare")))
-    }
-
-    async fn bind_back(&mut self, _: ExchangeSpec, _: BindingSpec) -> Result<()> {
         Ok(())
     }
 
-    async fn unlock(&mut self, queue: &str) -> Result<()> {
-        self.queues.lock().push(format!("-{queue}"));
+    async fn delete_exchange(&mut self, _: &str) -> Result<()> {
         Ok(())
+    }
+
+    async fn end(&mut self) {
+        self.calls.lock().push("end".into());
     }
 }
 
 fn way(seconds: u64) -> Way<'static> {
     Way::new("q", Duration::from_secs(seconds), Group::Usual)
+}
+
+async fn send(builder: &WayBuilder, way: &Way<'_>, broker: &Broker) -> Result<()> {
+    builder.send(way, Sender::Source, broker, || ready(Ok(()))).await
 }
 
 #[tokio::test]
@@ -48,54 +84,63 @@ async fn messages_share_their_declarations_and_keep_their_order() {
             published.lock().push(seconds);
             Ok(())
         };
-        builder.send(&way(seconds), &broker, publish).await.unwrap();
+        builder.send(&way(seconds), Sender::Source, &broker, publish).await.unwrap();
     };
     join_all([33, 33, 32, 1].map(send)).await;
-    assert_eq!(
-        *broker.queues.lock(),
-        [
-            "q.wait.32s.lock",
-            "q.wait.32s",
-            "-q.wait.32s.lock",
-            "q.wait.1s.lock",
-            "q.wait.1s",
-            "-q.wait.1s.lock"
-        ]
-    );
+    assert_eq!(*broker.calls.lock(), ["lock", "q.wait.v2.32s", "q.wait.v2.1s", "end"]);
     assert_eq!(*published.lock(), [33, 33, 32, 1]);
 }
 
 #[tokio::test]
 async fn a_returned_message_declares_its_way_once_more() {
     let (broker, builder, way) = (Broker::default(), WayBuilder::default(), way(1));
-    builder.send(&way, &broker, || ready(Ok(()))).await.unwrap();
+    send(&builder, &way, &broker).await.unwrap();
     let returned = || Err(Error::new(ErrorKind::Unroutable, "publish"));
 
     let is_deleted = AtomicBool::new(true);
     let publish = || ready(if is_deleted.swap(false, Ordering::Relaxed) { returned() } else { Ok(()) });
-    builder.send(&way, &broker, publish).await.unwrap();
-    assert_eq!(broker.queues.lock().iter().filter(|name| *name == "q.wait.1s").count(), 2);
+    builder.send(&way, Sender::Source, &broker, publish).await.unwrap();
+    assert_eq!(broker.calls.lock().iter().filter(|name| *name == "q.wait.v2.1s").count(), 2);
 
-    let error = builder.send(&way, &broker, || ready(returned())).await.unwrap_err();
+    let error = builder.send(&way, Sender::Source, &broker, || ready(returned())).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unroutable);
+}
+
+#[tokio::test]
+async fn a_queue_that_was_deleted_after_its_last_delay_gets_no_further_wait_queue() {
+    let builder = WayBuilder::default();
+    send(&builder, &way(1), &Broker::default()).await.unwrap();
+
+    let broker = Broker { look_up_error: Some(ErrorKind::NotFound), ..Broker::default() };
+    assert_eq!(send(&builder, &way(2), &broker).await.unwrap_err().kind(), ErrorKind::Unroutable);
+    assert_eq!(*broker.calls.lock(), ["lock", "end", "lock", "end"]);
 }
 
 #[tokio::test]
 async fn a_refusal_stands_only_for_its_own_part() {
     let builder = WayBuilder::default();
-    builder.send(&way(1), &Broker::default(), || ready(Ok(()))).await.unwrap();
+    send(&builder, &way(1), &Broker::default()).await.unwrap();
 
-    let broker = Broker { refusal: Some(ErrorKind::Refused), ..Broker::default() };
+    let broker = Broker { queue_error: Some(ErrorKind::Refused), ..Broker::default() };
     for (seconds, is_sent) in [(2, false), (2, false), (1, true)] {
-        assert_eq!(builder.send(&way(seconds), &broker, || ready(Ok(()))).await.is_ok(), is_sent);
+        assert_eq!(send(&builder, &way(seconds), &broker).await.is_ok(), is_sent);
     }
-    assert_eq!(*broker.queues.lock(), ["q.wait.2s.lock", "q.wait.2s"]);
-    builder.send(&way(4), &Broker::default(), || ready(Ok(()))).await.unwrap();
+    assert_eq!(*broker.calls.lock(), ["lock", "q.wait.v2.2s", "end"]);
+    send(&builder, &way(4), &Broker::default()).await.unwrap();
 }
 
-#[test]
-fn the_command_for_the_permissions_has_the_queue_as_text() {
-    let error = permission_refused("/", "it's.a", Error::new(ErrorKind::Refused, "retry")).to_string();
-    let patterns = r"'CONFIGURE|^it'\''s\.a\.wait\.' 'WRITE|^it'\''s\.a$|^it'\''s\.a\.wait\.' 'READ|";
-    assert!(error.contains(&format!("rabbitmqctl set_permissions --vhost='/' USER {patterns}")), "{error}");
+#[tokio::test(start_paused = true)]
+async fn a_retry_waits_in_the_process_while_the_broker_is_slow_or_fails_to_start_its_wait_queue() {
+    let slow = Broker { hangs: true, ..Broker::default() };
+    for broker in [slow, Broker { queue_error: Some(ErrorKind::Disconnected), ..Broker::default() }] {
+        let error = send(&WayBuilder::default(), &way(1), &broker).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Refused && error.is_transient(), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_temporary_wait_queue_needs_no_lock() {
+    let (broker, way) = (Broker::default(), Way::new("q", Duration::from_secs(33), Group::Temporary(2)));
+    send(&WayBuilder::default(), &way, &broker).await.unwrap();
+    assert_eq!(*broker.calls.lock(), ["q.wait.v2-2.33s", "end"]);
 }
