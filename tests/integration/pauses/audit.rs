@@ -39,7 +39,11 @@ impl Drill {
         let (name, confirmed) = (self.batches[batch], self.ledger().confirmed(batch).count());
         self.note(format!("{name}: {} of {confirmed} have arrived", confirmed - missing));
         if missing > 0 && !held.is_empty() {
-            self.fail(format!("{name}: after {PATIENCE:?}, messages are stuck in {}", some_of(&held)));
+            let queues = Vec::from_iter(held.iter().map(|(queue, count)| format!("{queue}: {count:?}")));
+            self.fail(format!(
+                "{name}: after {PATIENCE:?}, messages are stuck in queues: {}",
+                some_of(&queues)
+            ));
         }
     }
 
@@ -69,14 +73,14 @@ impl Drill {
         missing
     }
 
-    /// Returns the queues that may have a message which is still on its way, with their counts.
-    async fn held(&self) -> Vec<String> {
+    /// Returns the queues that may have a message which is still on its way, with their counts if the broker knows them.
+    async fn held(&self) -> Vec<(String, Option<u64>)> {
         let mut queues = self.site.queues().await;
         queues.retain(|queue| {
             let name = name_of(queue);
             queue["messages"] != 0 && !name.ends_with(".dlq") && !self.is_of_deleted_queue(name)
         });
-        queues.iter().map(|queue| format!("{} ({})", name_of(queue), queue["messages"])).collect()
+        queues.iter().map(|queue| (name_of(queue).to_owned(), queue["messages"].as_u64())).collect()
     }
 
     fn is_of_deleted_queue(&self, name: &str) -> bool {
@@ -114,24 +118,27 @@ impl Drill {
         if !self.site.is_running().await {
             return self.fail("the virtual host does not start, so none of its messages can be read".into());
         }
-        let (mut confirmed, mut lost) = (0, 0);
+        let (mut confirmed, mut absent) = (0, 0);
         for (batch, name) in self.batches.clone().into_iter().enumerate() {
             let (missing, all) = (self.missing(batch).await, self.ledger().confirmed(batch).count());
             if !missing.is_empty() {
                 let queues = Vec::from_iter(BTreeSet::from_iter(missing.iter().map(|job| job.queue.clone())));
                 self.fail(format!(
-                    "{name}: {} of {all} are lost, in queues: {}",
+                    "{name}: {} of {all} have not arrived, for queues: {}",
                     missing.len(),
                     some_of(&queues)
                 ));
             }
             confirmed += all;
-            lost += missing.len();
+            absent += missing.len();
         }
+        // The broker may also hold duplicates, so more can be lost, but not fewer.
+        let stuck =
+            absent.min(self.held().await.iter().filter_map(|(_, count)| *count).sum::<u64>() as usize);
         let quorum = self.site.queues().await.iter().filter(|queue| queue["type"] == "quorum").count();
-        let exchanges = self.site.exchanges().await.len();
+        let (lost, exchanges) = (absent - stuck, self.site.exchanges().await.len());
         self.note(format!(
-            "RESULT: {lost} of {confirmed} lost, {quorum} quorum queues, {exchanges} exchanges"
+            "RESULT: {lost} lost and {stuck} stuck of {confirmed}; {quorum} quorum queues, {exchanges} exchanges"
         ));
     }
 }
