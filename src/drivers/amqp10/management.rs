@@ -288,33 +288,38 @@ impl<'a> Management<'a> {
         Ok(session)
     }
 
-    /// Returns `None` if another queue has the name of the lock.
-    async fn try_consume_lock(&mut self, lock: &QueueSpec) -> Result<Option<u32>> {
+    /// AMQP 1.0 has no exclusive consumers, so this one leaves again if it is not alone.
+    async fn consume_alone(&mut self, lock: &QueueSpec) -> Result<Attempt> {
         if !self.put_queue(lock).await? {
-            return Ok(None);
+            return Ok(Attempt::Unavailable(Error::new(ErrorKind::AlreadyClaimed, self.operation)));
+        }
+        if self.describe(&lock.name).await?.consumers > 0 {
+            return Ok(Attempt::Taken);
         }
         let mut session = self.take_session().await?;
         let link = Attach { name: "windlass-lock".to_owned(), ..receiving(LOCK, names::queue(&lock.name)) };
         in_time(self.operation, session.attach(link)).await?;
         (self.session, self.lock) = (Some(session), Some(lock.name.clone()));
-        Ok(Some(self.describe(&lock.name).await?.consumers))
+        if self.describe(&lock.name).await?.consumers == 1 {
+            return Ok(Attempt::Acquired);
+        }
+        self.release_lock().await;
+        Ok(Attempt::Taken)
     }
 }
 
 /// A connection has one session, so there is no choice of [`Via`].
 impl Locking for Management<'_> {
-    async fn consume_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
+    async fn try_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
         self.connect().await?;
-        match self.try_consume_lock(lock).await {
-            Ok(Some(consumers)) => Ok(Attempt::Consumers(consumers)),
-            Ok(None) => Ok(Attempt::Unavailable(Error::new(ErrorKind::AlreadyClaimed, self.operation))),
-            Err(error) => match error.kind() {
-                ErrorKind::NotFound => Ok(Attempt::Vanished),
-                ErrorKind::Timeout => Ok(Attempt::Silent(error)),
-                ErrorKind::Disconnected => Err(error),
-                _ => Ok(Attempt::Unavailable(error)),
-            },
-        }
+        self.consume_alone(lock).await.or_else(|error| match error.kind() {
+            ErrorKind::NotFound => Ok(Attempt::Taken),
+            // A process has taken it over AMQP 0-9-1.
+            _ if Chain(&error).to_string().contains("in exclusive use") => Ok(Attempt::Taken),
+            ErrorKind::Timeout => Ok(Attempt::Silent(error)),
+            ErrorKind::Disconnected => Err(error),
+            _ => Ok(Attempt::Unavailable(error)),
+        })
     }
 
     async fn release_lock(&mut self) {

@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures::future::{BoxFuture, try_join_all};
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
-use lapin::options::ExchangeDeclareOptions;
+use lapin::options::{BasicConsumeOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::{Consumer, ExchangeKind};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::LOG;
 use super::channel::{ANSWER_LIMIT, Channel};
@@ -32,8 +32,8 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 use crate::topology::{DECLARE, QueueSpec};
 
-/// The most quorum queues that are declared at once. The broker gives up on each that it cannot start within 5 s.
-const CONCURRENT_CREATIONS: usize = 4;
+/// The most locks that a process holds or tries at once. The broker gives up on each queue that it cannot start within 5 s.
+const CONCURRENT_LOCKS: usize = 8;
 
 /// The number of times that a queue is declared while the broker fails to start it.
 const CREATION_ATTEMPTS: u32 = 3;
@@ -45,13 +45,13 @@ pub(super) struct Declarer {
     config: GetConfig,
     /// Open only while a session uses it.
     separate: Mutex<Option<(Arc<Address>, Weak<Connection>)>>,
-    creations: Semaphore,
+    locks: Semaphore,
 }
 
 impl Declarer {
     pub(super) fn new(consuming: Arc<Connection>, dialer: Arc<Dialer>, config: GetConfig) -> Self {
-        let creations = Semaphore::new(CONCURRENT_CREATIONS);
-        Self { consuming, dialer, config, separate: Mutex::default(), creations }
+        let locks = Semaphore::new(CONCURRENT_LOCKS);
+        Self { consuming, dialer, config, separate: Mutex::default(), locks }
     }
 
     /// Begins a series of declarations. `limit` is the timeout for each one.
@@ -91,21 +91,22 @@ pub(super) struct Session<'a> {
     declarer: &'a Declarer,
     operation: &'static str,
     limit: Duration,
-    lock: Option<HeldLock>,
+    lock: Option<HeldLock<'a>>,
     /// One for each [`Via`].
     channels: [Option<Channel>; 2],
     separate: Option<Arc<Connection>>,
 }
 
 /// The consumer of a lock. Its channel runs all commands for its [`Via`].
-struct HeldLock {
+struct HeldLock<'a> {
     name: String,
     via: Via,
     channel: Channel,
     _consumer: Consumer,
+    _permit: SemaphorePermit<'a>,
 }
 
-impl Drop for HeldLock {
+impl Drop for HeldLock<'_> {
     fn drop(&mut self) {
         // lapin must not cancel the consumer after the channel has closed.
         let _ = self.channel.close(200, "".into()).now_or_never();
@@ -135,11 +136,6 @@ impl Session<'_> {
     pub(super) async fn declare_all(&mut self, via: Via, objects: &[Object]) -> Result<Result<()>> {
         let tables =
             objects.iter().map(|object| write_table(object.arguments())).collect::<Result<Vec<_>>>()?;
-        let _permit =
-            match objects.iter().any(|object| matches!(object, Object::Queue(queue) if needs_lock(queue))) {
-                true => self.declarer.creations.acquire().await.ok(), // it is never closed
-                false => None,
-            };
         let declare = async |channel: &Channel| {
             let commands =
                 objects.iter().zip(tables).map(|(object, table)| object.declare_on(channel, table));
@@ -256,26 +252,32 @@ impl Session<'_> {
 }
 
 impl Locking for Session<'_> {
-    async fn consume_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
-        let (object, arguments) = (Object::Queue(lock.clone()), write_table(&lock.arguments)?);
+    async fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
+        let closed = |_| Error::new(ErrorKind::Closed, self.operation);
+        let _permit = self.declarer.locks.acquire().await.map_err(closed)?;
         let channel = self.take_channel(via).await?;
-        let commands = futures::future::try_join3(
-            object.declare_on(&channel, arguments),
-            channel.basic_consume(lock.name().into(), "".into(), Default::default(), Default::default()),
-            count(&channel, &lock.name),
-        );
-        match channel.answer(self.operation, commands).await {
-            Ok(((), _consumer, found)) => {
+        let QueueSpec { durable, auto_delete, .. } = *lock;
+        let options = QueueDeclareOptions { durable, auto_delete, ..QueueDeclareOptions::default() };
+        let declare = channel.queue_declare(lock.name().into(), options, write_table(&lock.arguments)?);
+        let is_free = match channel.answer(self.operation, declare).await {
+            Ok(found) => found.consumer_count() == 0,
+            Err(error) => return failed_attempt(error),
+        };
+        // The broker would log a refused consumer.
+        if !is_free {
+            self.channels[via as usize] = Some(channel);
+            return Ok(Attempt::Taken);
+        }
+        let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
+        let consume = channel.basic_consume(lock.name().into(), "".into(), exclusive, Default::default());
+        match channel.answer(self.operation, consume).await {
+            Ok(_consumer) => {
                 self.channels[via as usize] = Some(channel.clone());
-                self.lock = Some(HeldLock { name: lock.name.clone(), via, channel, _consumer });
-                Ok(Attempt::Consumers(found.consumer_count()))
+                self.lock = Some(HeldLock { name: lock.name.clone(), via, channel, _consumer, _permit });
+                Ok(Attempt::Acquired)
             }
-            Err(error) => match error.kind() {
-                ErrorKind::NotFound => Ok(Attempt::Vanished),
-                ErrorKind::Timeout => Ok(Attempt::Silent(error)),
-                ErrorKind::Disconnected if !is_unavailable(&error) => Err(error),
-                _ => Ok(Attempt::Unavailable(error)),
-            },
+            Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(Attempt::Taken),
+            Err(error) => failed_attempt(error),
         }
     }
 
@@ -288,6 +290,15 @@ impl Locking for Session<'_> {
                 "the lock ends with its channel or its connection"
             );
         }
+    }
+}
+
+fn failed_attempt(error: Error) -> Result<Attempt> {
+    match error.kind() {
+        ErrorKind::NotFound => Ok(Attempt::Taken),
+        ErrorKind::Timeout => Ok(Attempt::Silent(error)),
+        ErrorKind::Disconnected if !is_unavailable(&error) => Err(error),
+        _ => Ok(Attempt::Unavailable(error)),
     }
 }
 

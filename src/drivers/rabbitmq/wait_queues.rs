@@ -146,8 +146,8 @@ impl WayCommands<'_> {
 }
 
 impl Locking for WayCommands<'_> {
-    async fn consume_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
-        self.session.consume_lock(via, lock).await
+    async fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
+        self.session.try_lock(via, lock).await
     }
 
     async fn release_lock(&mut self) {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::LONGEST_NAME;
 use super::restorer::Via;
-use crate::backoff::Backoff;
+use crate::backoff::{Backoff, random_share};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::{LOCK_MARKER, origin_of};
@@ -24,9 +24,8 @@ const LOG: &str = "windlass::rabbitmq";
 /// The longest wait for another holder.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
-/// The pauses between two attempts. Their jitter separates processes that have arrived together.
-const PAUSES: Backoff =
-    Backoff::new(Duration::from_millis(10)).with_max(Duration::from_millis(500)).with_jitter(0.5);
+/// The pauses between two attempts.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_millis(500));
 
 /// The time after which the broker deletes a lock that has never had a consumer.
 const EXPIRY: Duration = Duration::from_secs(60);
@@ -34,12 +33,11 @@ const EXPIRY: Duration = Duration::from_secs(60);
 /// The time for which a dead-letter queue is trusted. An operator may delete it, and another replica then creates it again.
 const TRUST_TIME: Duration = Duration::from_secs(60);
 
-/// The result of consuming a lock.
+/// The result of one attempt to take a lock.
 pub(crate) enum Attempt {
-    /// The number of its consumers, including this one.
-    Consumers(u32),
-    /// Its last consumer has deleted it just now.
-    Vanished,
+    Acquired,
+    /// Another process holds it, or has released it just now.
+    Taken,
     /// The broker has opened a channel, but the lock has not answered.
     Silent(Error),
     /// The user lacks a permission, the broker is at a limit, or the node of the lock is down.
@@ -48,8 +46,8 @@ pub(crate) enum Attempt {
 
 /// The I/O that a driver gives to [`acquire`].
 pub(crate) trait Locking: Send {
-    /// Declares the lock, consumes it, and then counts its consumers. Later commands for `via` use the same channel.
-    fn consume_lock(&mut self, via: Via, lock: &QueueSpec) -> impl Future<Output = Result<Attempt>> + Send;
+    /// Declares the lock, and consumes it unless another process does. Later commands for `via` use the same channel.
+    fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> impl Future<Output = Result<Attempt>> + Send;
 
     /// Stops consuming the lock, if this process does. So does a failed command, or dropping `self`.
     fn release_lock(&mut self) -> impl Future<Output = ()> + Send;
@@ -80,14 +78,14 @@ pub(crate) async fn acquire(
         return Ok(());
     }
     let lock = QueueSpec::classic(name).auto_delete(true).expires(EXPIRY);
-    let (end, seed) = (after(SystemClock.now(), WAIT_LIMIT), uuid::Uuid::new_v4().as_u64_pair().0);
-    let (mut attempts, mut was_silent) = (0, false);
+    let seed = uuid::Uuid::new_v4().as_u64_pair().0;
+    let (mut attempts, mut was_silent, mut end) = (0, false, None);
     loop {
-        let attempt = commands.consume_lock(via, &lock).await?;
+        let attempt = commands.try_lock(via, &lock).await?;
         let is_silent = matches!(attempt, Attempt::Silent(_));
         match attempt {
-            Attempt::Consumers(1) => return Ok(()),
-            Attempt::Consumers(_) | Attempt::Vanished => commands.release_lock().await,
+            Attempt::Acquired => return Ok(()),
+            Attempt::Taken => {}
             // The whole broker may have paused. If it opens another channel, only the node of the lock is gone.
             Attempt::Silent(_) if !was_silent => {}
             Attempt::Silent(error) | Attempt::Unavailable(error) => {
@@ -95,11 +93,13 @@ pub(crate) async fn acquire(
                 return Ok(());
             }
         }
-        if end <= SystemClock.now() {
+        let now = SystemClock.now();
+        if *end.get_or_insert(after(now, WAIT_LIMIT)) <= now {
             return Err(still_locked(operation, queue, &lock));
         }
         (attempts, was_silent) = (attempts + 1, is_silent);
-        SystemClock.sleep(PAUSES.delay(attempts, seed)).await;
+        // Processes that have arrived together must not keep trying together.
+        SystemClock.sleep(PAUSES.delay(attempts, seed).mul_f64(0.5 + random_share(attempts, seed))).await;
     }
 }
 
@@ -139,21 +139,16 @@ impl LastSeen {
 mod tests {
     use super::{Attempt, Error, ErrorKind, Locking, QueueSpec, Result, Via, acquire};
 
-    /// Answers with its attempts, the last one first, and then with a second consumer.
-    struct Script {
-        attempts: Vec<Attempt>,
-        releases: usize,
-    }
+    /// Answers with its attempts, the last one first, and then with `Taken`.
+    struct Script(Vec<Attempt>);
 
     impl Locking for Script {
-        async fn consume_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
+        async fn try_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
             assert_eq!(lock.name, "q.wait.lock");
-            Ok(self.attempts.pop().unwrap_or(Attempt::Consumers(2)))
+            Ok(self.0.pop().unwrap_or(Attempt::Taken))
         }
 
-        async fn release_lock(&mut self) {
-            self.releases += 1;
-        }
+        async fn release_lock(&mut self) {}
     }
 
     fn silent() -> Attempt {
@@ -161,17 +156,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_single_consumer_holds_the_lock() {
-        let attempts =
-            vec![Attempt::Consumers(1), silent(), Attempt::Vanished, silent(), Attempt::Consumers(3)];
-        let mut script = Script { attempts, releases: 0 };
+    async fn a_process_waits_for_the_holder_through_pauses_of_the_broker() {
+        let mut script = Script(vec![Attempt::Acquired, silent(), Attempt::Taken, silent(), Attempt::Taken]);
         acquire(&mut script, Via::Separate, "test", "q.dlq").await.unwrap();
-        assert_eq!((script.attempts.len(), script.releases), (0, 2));
+        assert!(script.0.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_lock_that_stays_taken_is_an_error_and_one_that_stays_silent_is_none() {
-        let mut script = Script { attempts: vec![silent(), silent()], releases: 0 };
+        let mut script = Script(vec![silent(), silent()]);
         acquire(&mut script, Via::Separate, "test", "q").await.unwrap();
 
         let error = acquire(&mut script, Via::Separate, "test", "q").await.unwrap_err();

@@ -68,6 +68,8 @@ struct Declared {
     at: HashMap<Part, Instant>,
     /// The last error of a part. It is also the result for each call that has begun by this time.
     failures: HashMap<Part, (Instant, Error)>,
+    /// The time until which retries declare nothing, because the broker was too slow for the last one.
+    slow_until: Option<Instant>,
 }
 
 impl WayBuilder {
@@ -98,28 +100,24 @@ impl WayBuilder {
     }
 
     async fn build_for(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
-        match sender {
-            Sender::Publisher(patience) => {
-                let end = after(SystemClock.now(), patience);
-                loop {
-                    match self.build(way, commands).await {
-                        Err(error) if error.kind() == ErrorKind::Disconnected && SystemClock.now() < end => {
-                            SystemClock.sleep(PAUSE).await;
-                        }
-                        built => return built,
-                    }
+        let start = SystemClock.now();
+        loop {
+            let Err(error) = self.build(sender, way, commands).await else { return Ok(()) };
+            match (sender, error.kind()) {
+                (Sender::Publisher(patience), ErrorKind::Disconnected)
+                    if SystemClock.now() < after(start, patience) =>
+                {
+                    SystemClock.sleep(PAUSE).await;
                 }
-            }
-            Sender::Source => {
-                limited(RETRY_LIMIT, self.build(way, commands)).await.map_err(|error| match error.kind() {
-                    ErrorKind::Disconnected | ErrorKind::Timeout => not_ready(error),
-                    _ => error,
-                })
+                (Sender::Source, ErrorKind::Disconnected | ErrorKind::Timeout) => {
+                    return Err(not_ready(error));
+                }
+                _ => return Err(error),
             }
         }
     }
 
-    async fn build(&self, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+    async fn build(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
         let start = SystemClock.now();
         let declared = self.of(way.queue);
         let mut declared = declared.lock().await;
@@ -132,18 +130,26 @@ impl WayBuilder {
         if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
             return Err(error.clone());
         }
-        Box::pin(async {
-            let built = declared.add(way, &missing, commands).await;
+        let is_slow = declared.slow_until > Some(now);
+        let add = Box::pin(async {
+            let added = declared.add(way, &missing, commands).await;
             commands.end().await;
-            built
-        })
-        .await
+            added
+        });
+        match sender {
+            Sender::Publisher(_) => add.await,
+            Sender::Source if is_slow => Err(timeout()),
+            Sender::Source => within(&SystemClock, RETRY_LIMIT, add).await.unwrap_or_else(|| {
+                declared.slow_until = Some(after(SystemClock.now(), RETRY_LIMIT));
+                Err(timeout())
+            }),
+        }
     }
 
     /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
     pub(crate) async fn rebind(queue: &str, mut commands: impl Commands) -> Result<()> {
         let binding = [Way::back_to(queue).back_binding()];
-        match limited(BINDING_LIMIT, commands.declare(Via::Consuming, &binding)).await {
+        match limited(commands.declare(Via::Consuming, &binding)).await {
             // No message has waited.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             bound => bound,
@@ -163,12 +169,12 @@ impl WayBuilder {
             }
             Ok(())
         };
-        limited(BINDING_LIMIT, bind).await
+        limited(bind).await
     }
 
     /// Undoes [`claim`](Self::claim), before the queue is deleted. Due messages wait for its next owner.
     pub(crate) async fn release_claim(queue: &str, mut commands: impl Commands) -> Result<()> {
-        limited(BINDING_LIMIT, commands.delete_exchange(&Way::back_to(queue).back())).await
+        limited(commands.delete_exchange(&Way::back_to(queue).back())).await
     }
 
     fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
@@ -278,9 +284,12 @@ async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Comm
     }
 }
 
-async fn limited(limit: Duration, commands: impl Future<Output = Result<()>>) -> Result<()> {
-    let done = within(&SystemClock, limit, commands).await;
-    done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, DECLARE_WAIT_QUEUE)))
+async fn limited(commands: impl Future<Output = Result<()>>) -> Result<()> {
+    within(&SystemClock, BINDING_LIMIT, commands).await.unwrap_or_else(|| Err(timeout()))
+}
+
+fn timeout() -> Error {
+    Error::new(ErrorKind::Timeout, DECLARE_WAIT_QUEUE)
 }
 
 fn is_missing(error: &Error) -> bool {

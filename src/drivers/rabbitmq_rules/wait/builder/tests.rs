@@ -23,9 +23,9 @@ fn fail(kind: Option<ErrorKind>) -> Result<()> {
 }
 
 impl Locking for &Broker {
-    async fn consume_lock(&mut self, _: Via, _: &QueueSpec) -> Result<Attempt> {
+    async fn try_lock(&mut self, _: Via, _: &QueueSpec) -> Result<Attempt> {
         self.calls.lock().push("lock".into());
-        if self.hangs { pending().await } else { Ok(Attempt::Consumers(1)) }
+        if self.hangs { pending().await } else { Ok(Attempt::Acquired) }
     }
 
     async fn release_lock(&mut self) {}
