@@ -60,6 +60,7 @@
 //! without them, its policy does the same through the exchange.
 //!
 //! The policy of the dead-letter queue limits the age or the number of its messages only if the deployment asks for that.
+//! At any other length limit, a new dead-letter queue refuses further letters.
 //! By default, RabbitMQ 4 drops a message after 20 lost connections. These queues keep it.
 //!
 //! # Existing queues

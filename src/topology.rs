@@ -1,7 +1,7 @@
 //! Describes the exchanges, queues and bindings of a RabbitMQ service.
 //!
 //! Use a [`Topology`] if other programs declare the same objects, or if you need other settings than those of
-//! [`create_queue`](crate::Broker::create_queue). [`Broker::declare`](crate::Broker::declare) creates exactly what it
+//! [`create_queue`](crate::Broker::create_queue). [`Broker::declare`](crate::Broker::declare) creates what it
 //! describes, and does so again after each reconnect. The [manual](crate::guide::topologies) has the details.
 //!
 //! ```

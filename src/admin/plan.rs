@@ -12,6 +12,7 @@ use super::api::{Api, Request};
 use super::{Deployment, retention};
 use crate::error::{ErrorKind, Fix, Result};
 use crate::queue::dead_letter_queue;
+use crate::topology::QueueSpec;
 use crate::topology::standard::standard_queue;
 
 /// A limit that no message reaches. RabbitMQ 4 defaults to 20, and 3.10 refuses -1, which means no limit.
@@ -89,9 +90,19 @@ impl<'a> Survey<'a> {
             survey.exchange(&deployment.dead_letter_exchange, "direct").await?;
         }
         for (queue, policy) in &deployment.queues {
-            let dead_letter_policy = survey.lift_old_limits(deployment, &dead_letter_queue(queue)).await?;
+            let dead_letters = dead_letter_queue(queue);
+            let found = api.get(&["queues", vhost, &dead_letters]).await?;
+            let has_own_overflow = found.as_ref().is_some_and(retention::has_own_overflow);
+            let found_policy = match has_own_overflow {
+                true => api.get(&["policies", vhost, &policy_name(&dead_letters)]).await?,
+                false => survey.lift_old_limits(deployment, &dead_letters).await?,
+            };
             let first = survey.steps.len();
-            survey.queue_with_dead_letters(deployment, queue, policy, dead_letter_policy).await?;
+            let retention = retention::definition(deployment, has_own_overflow);
+            survey.queue(&retention::new_queue(deployment, &dead_letters), found_policy, retention).await?;
+            let path = ["queues", vhost, &dead_letters];
+            survey.spare(first, &format!("queue {dead_letters:?}"), "other settings", &path).await?;
+            survey.queue_with_dead_letters(deployment, queue, policy).await?;
             survey
                 .spare(first, &format!("queue {queue:?}"), "other settings", &["queues", vhost, queue])
                 .await?;
@@ -225,25 +236,15 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// Adds the steps for a queue, and for the way to its dead-letter queue.
     async fn queue_with_dead_letters(
         &mut self,
         deployment: &Deployment,
         queue: &str,
         further: &Map<String, Value>,
-        dead_letter_policy: Option<Value>,
     ) -> Result<()> {
-        let dead_letters = dead_letter_queue(queue);
         let exchange = &deployment.dead_letter_exchange;
-        let first = self.steps.len();
-        self.queue(&dead_letters, dead_letter_policy, retention::definition(deployment)).await?;
-        self.spare(
-            first,
-            &format!("queue {dead_letters:?}"),
-            "other settings",
-            &["queues", self.vhost, &dead_letters],
-        )
-        .await?;
-        self.binding(exchange, &dead_letters, queue).await?;
+        self.binding(exchange, &dead_letter_queue(queue), queue).await?;
 
         let mut policy = json!({
             "dead-letter-exchange": exchange,
@@ -257,11 +258,17 @@ impl<'a> Survey<'a> {
             policy[key] = value.clone();
         }
         let found = self.api.get(&["policies", self.vhost, &policy_name(queue)]).await?;
-        self.queue(queue, found, policy).await
+        self.queue(&standard_queue(queue), found, policy).await
     }
 
     /// Adds the steps for a queue and its policy.
-    async fn queue(&mut self, name: &str, found_policy: Option<Value>, definition: Value) -> Result<()> {
+    async fn queue(
+        &mut self,
+        queue: &QueueSpec,
+        found_policy: Option<Value>,
+        definition: Value,
+    ) -> Result<()> {
+        let name = queue.name();
         let policy = policy_name(name);
         let wanted = json!({
             "pattern": exactly(name),
@@ -273,7 +280,7 @@ impl<'a> Survey<'a> {
 
         let path = ["queues", self.vhost, name];
         let Some(found) = self.api.get(&path).await? else {
-            let body = json!({"durable": true, "auto_delete": false, "arguments": standard_arguments(name)});
+            let body = json!({"durable": true, "auto_delete": false, "arguments": arguments_of(queue)});
             self.step(format!("create queue {name:?}"), Request::put(path, body));
             return Ok(());
         };
@@ -343,10 +350,10 @@ pub(super) fn policy_name(queue: &str) -> String {
     format!("windlass.{queue}")
 }
 
-/// Returns the arguments of `create_queue`. They keep the dead letters of a queue even if another policy displaces its own.
-fn standard_arguments(queue: &str) -> Value {
-    let arguments = standard_queue(queue).arguments;
-    let as_json = arguments
+/// Returns the arguments of a new queue. They keep its dead letters even if another policy displaces its own.
+pub(super) fn arguments_of(queue: &QueueSpec) -> Value {
+    let as_json = queue
+        .arguments
         .iter()
         .map(|(name, value)| (name, value.as_i64().map_or_else(|| Value::from(value.as_str()), Value::from)));
     as_json.collect()

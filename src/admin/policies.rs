@@ -10,11 +10,12 @@ mod tests;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
-use super::plan::{DELIVERY_LIMIT, policy_name};
+use super::plan::{DELIVERY_LIMIT, arguments_of, policy_name};
 use super::queue_type::{Overflow, QueueType};
-use super::retention::is_old_default;
+use super::retention::{has_own_overflow, is_old_default};
 use crate::broker::{Hazard, Hazards, Limit};
 use crate::queue::dead_letter_queue;
+use crate::topology::standard::standard_queue;
 
 const LIMITS: [Limit; 5] =
     [Limit::Expires, Limit::MessageTtl, Limit::MaxLength, Limit::MaxLengthBytes, Limit::Deliveries];
@@ -64,7 +65,10 @@ impl<'a> Policies<'a> {
             as_dead_letter_queue: self.of_dead_letter_queue(queue),
             of_missing_dead_letter_queue: match has_dead_letter_queue {
                 true => Vec::new(),
-                false => self.of_dead_letter_queue(&json!({ "name": dead_letter_queue(name) })),
+                false => {
+                    let new = standard_queue(&dead_letter_queue(name));
+                    self.of_dead_letter_queue(&json!({ "name": new.name(), "arguments": arguments_of(&new) }))
+                }
             },
             of_wait_queues,
         }
@@ -173,7 +177,8 @@ impl<'a> Policies<'a> {
                 _ => return None,
             };
             let is_own = !is_operator && policy == policy_name(queue["name"].as_str().unwrap_or_default());
-            let is_old_default = is_own && is_old_default(&applied.definition, limit.key());
+            let is_old_default =
+                is_own && !has_own_overflow(queue) && is_old_default(&applied.definition, limit.key());
             Some(Hazard {
                 policy: policy.to_owned(),
                 is_operator,

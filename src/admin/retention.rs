@@ -1,25 +1,43 @@
-//! The policy of a dead-letter queue. Does no I/O.
+//! The arguments and the policy of a dead-letter queue. Does no I/O.
+//!
+//! A full dead-letter queue refuses further letters, unless the deployment has chosen to keep only the newest.
 
 use serde_json::{Value, json};
 
 use super::Deployment;
 use super::plan::DELIVERY_LIMIT;
+use crate::topology::QueueSpec;
+use crate::topology::standard::{OVERFLOW, plain_queue, standard_queue};
 
 const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 /// The limits that windlass 0.1 has set unless the deployment chose others.
 const OLD_DEFAULTS: [(&str, u64); 2] = [("message-ttl", 30 * DAY_MILLIS), ("max-length", 100_000)];
 
+/// Returns the settings for a missing queue.
+pub(super) fn new_queue(deployment: &Deployment, name: &str) -> QueueSpec {
+    if deployment.dead_letter_max_messages.is_some() { plain_queue(name) } else { standard_queue(name) }
+}
+
+/// Returns true if the description of a queue has the argument `x-overflow`, which those from windlass 0.1 lack.
+pub(super) fn has_own_overflow(queue: &Value) -> bool {
+    !queue["arguments"][OVERFLOW].is_null()
+}
+
 /// Returns the definition of the policy.
 ///
-/// It has no `overflow`. The broker's default is the right one, and the key is the sign of a policy from windlass 0.1.
-pub(super) fn definition(deployment: &Deployment) -> Value {
+/// It has an `overflow` only to override that of the queue. On any other queue, the key is the sign of a policy from
+/// windlass 0.1.
+pub(super) fn definition(deployment: &Deployment, has_own_overflow: bool) -> Value {
     let mut definition = json!({ "delivery-limit": DELIVERY_LIMIT });
     if let Some(days) = deployment.dead_letter_max_age_days {
         definition["message-ttl"] = json!(u64::from(days) * DAY_MILLIS);
     }
     if let Some(messages) = deployment.dead_letter_max_messages {
         definition["max-length"] = json!(messages);
+        if has_own_overflow {
+            definition["overflow"] = json!("drop-head");
+        }
     }
     definition
 }
@@ -37,7 +55,7 @@ pub(super) fn is_old_default(found: &Value, key: &str) -> bool {
 pub(super) fn without_old_defaults(found: &Value, deployment: &Deployment) -> Value {
     let has_default = OLD_DEFAULTS.iter().any(|(key, _)| is_old_default(found, key));
     let Some(mut kept) = found.as_object().filter(|_| has_default).cloned() else { return found.clone() };
-    let wanted = definition(deployment);
+    let wanted = definition(deployment, false);
     kept.retain(|key, _| key != "overflow" && !(is_old_default(found, key) && wanted[key].is_null()));
     kept.into()
 }

@@ -6,7 +6,10 @@ use crate::topology::{DECLARE, Topology};
 
 /// # Topologies
 impl Broker {
-    /// Declares exchanges, queues and bindings, exactly as they are described. Succeeds if they exist already.
+    /// Declares exchanges, queues and bindings. Succeeds if they exist already.
+    ///
+    /// Only [`QueueSpec::quorum`](crate::topology::QueueSpec::quorum) adds to what you describe: it has the settings and the
+    /// dead-letter queue of [`create_queue`](Self::create_queue).
     ///
     /// Only on RabbitMQ over `amqp://`, and in memory. The [`topology`](crate::topology) module has an example.
     ///

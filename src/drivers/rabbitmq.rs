@@ -54,6 +54,7 @@ mod sorting;
 mod subscription;
 mod tenure;
 mod topic;
+mod variants;
 mod wait_queues;
 
 pub use config::Config;

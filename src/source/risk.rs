@@ -1,6 +1,6 @@
 //! The risks of another program's queue, which a source can accept by name.
 
-/// A risk of a RabbitMQ queue that another program has declared.
+/// A risk of a RabbitMQ queue that another program or an earlier release has declared.
 ///
 /// A [`Broker`](crate::Broker) warns once of each kind, unless the source
 /// [accepts it](super::SourceOptions::with_accepted_risk). See [Risks](crate::guide::reference::existing_queues#risks).

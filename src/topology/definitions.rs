@@ -37,7 +37,7 @@ const LISTS: [&str; 3] = ["exchanges", "queues", "bindings"];
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Definitions {
-    /// The exchanges, queues and bindings of the virtual host.
+    /// The exchanges, queues and bindings of the virtual host, with exactly the arguments in the file.
     ///
     /// An export can have the bindings of an internal exchange, but not the exchange. Unless the broker has it already, add
     /// it with [`Topology::exchange`].

@@ -44,7 +44,7 @@ impl From<ExchangeEntry> for ExchangeSpec {
 #[serde(deny_unknown_fields, expecting = "a queue, with a `name`")]
 pub(super) struct QueueEntry {
     name: String,
-    /// `classic` or `quorum`. Default: that of the virtual host.
+    /// `classic`, or `quorum` for a queue with the settings of `create_queue`. Default: the type of the virtual host.
     #[serde(rename = "type")]
     kind: Option<String>,
     /// Default: true, unless the queue is exclusive.
@@ -70,12 +70,17 @@ impl TryFrom<QueueEntry> for QueueSpec {
                 entry.name
             ));
         }
+        let base = if entry.kind.as_deref() == Some("quorum") {
+            Self::quorum(entry.name)
+        } else {
+            Self::new(entry.name)
+        };
         Ok(Self {
             durable: entry.durable.unwrap_or(!entry.exclusive),
             exclusive: entry.exclusive,
             auto_delete: entry.auto_delete,
             arguments,
-            ..Self::new(entry.name)
+            ..base
         })
     }
 }

@@ -35,10 +35,14 @@ pub struct QueueSpec {
     pub(crate) exclusive: bool,
     pub(crate) auto_delete: bool,
     pub(crate) arguments: Headers,
+    /// The names of the `arguments` that are [defaults](Self::variants). `None` if the queue takes no defaults.
+    pub(super) defaults: Option<Vec<&'static str>>,
 }
 
 impl QueueSpec {
     /// Describes a queue without arguments. It gets the default type of its virtual host, which is usually classic.
+    ///
+    /// windlass adds no argument to it, so start here to repeat the declaration of another program.
     pub fn new(name: impl Into<String>) -> Self {
         let name = name.into();
         Self {
@@ -48,6 +52,7 @@ impl QueueSpec {
             exclusive: false,
             auto_delete: false,
             arguments: Headers::new(),
+            defaults: None,
         }
     }
 
@@ -56,11 +61,16 @@ impl QueueSpec {
         Self::new(name).argument(QUEUE_TYPE, "classic")
     }
 
-    /// Describes a queue whose `x-queue-type` is `quorum`.
+    /// Describes a quorum queue with the settings of [`create_queue`](crate::Broker::create_queue).
     ///
-    /// Mind the [default delivery limit](crate::guide::reference::rabbitmq#delivery-limits) of RabbitMQ 4.
+    /// A crash loop cannot use up its delivery limit, and what the broker removes goes to `<name>.dlq`, which is declared
+    /// with it. Your own settings replace these [defaults](crate::guide::reference::topologies#quorum-queues), and an
+    /// existing queue may lack them.
+    ///
+    /// If another program declares the queue, too, both must pass the same arguments. For a quorum queue without the
+    /// defaults, write `QueueSpec::new(name).argument("x-queue-type", "quorum")`.
     pub fn quorum(name: impl Into<String>) -> Self {
-        Self::new(name).argument(QUEUE_TYPE, "quorum")
+        Self { defaults: Some(Vec::new()), ..Self::new(name) }.argument(QUEUE_TYPE, "quorum")
     }
 
     /// Describes an exclusive queue, which one [source](crate::Broker::source) of the declaring broker can consume.
@@ -96,8 +106,8 @@ impl QueueSpec {
 
     /// Sets the exchange that gets the dead letters of this queue, and the messages that expire or exceed a limit.
     ///
-    /// Bind a queue to it, because the broker drops what it cannot route. With `""`, the
-    /// [routing key](Self::dead_letter_routing_key) names that queue.
+    /// Bind a queue to it. The broker drops what it cannot route, or for a [`quorum`](Self::quorum) queue, holds it where you
+    /// cannot list it. With `""`, the [routing key](Self::dead_letter_routing_key) names that queue.
     #[doc(alias("x-dead-letter-exchange", "dlx", "dead_letter", "dead_letter_to"))]
     pub fn dead_letter_exchange(self, exchange: impl Into<String>) -> Self {
         self.argument(DEAD_LETTER_EXCHANGE, exchange.into())
@@ -144,8 +154,8 @@ impl QueueSpec {
         self.milliseconds("x-expires", unused)
     }
 
-    /// Sets how often a quorum queue delivers a message again after a crash or a lost connection. The broker then drops it,
-    /// unless the queue has a [dead-letter exchange](Self::dead_letter_exchange). Default from RabbitMQ 4.0 on: 20.
+    /// Sets how often a quorum queue delivers a message again after a crash or a lost connection. The broker then
+    /// dead-letters it, or drops it if the queue has no dead-letter exchange. Default for [`quorum`](Self::quorum): 1,000,000.
     ///
     /// The retries of a handler do not count. Limit those with a [`RetryPolicy`](crate::consumer::RetryPolicy).
     #[doc(alias("x-delivery-limit", "max_deliveries"))]

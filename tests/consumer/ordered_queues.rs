@@ -394,7 +394,7 @@ async fn the_imitation_of_rabbitmq_refuses_a_queue_that_would_not_keep_the_order
     let work = Workload::like("rabbitmq");
     let broker = work.memory.broker();
     broker.create_queue("plain").await.unwrap();
-    let single = QueueSpec::quorum("single").argument("x-single-active-consumer", true);
+    let single = QueueSpec::quorum("single").delivery_limit(20).argument("x-single-active-consumer", true);
     broker.declare(&Topology::new().queue(single)).await.unwrap();
     for (queue, cause) in [("plain", "no single active consumer"), ("single", "`x-delivery-limit`")] {
         let error = broker.create_keyed_queue(queue, 1).await.unwrap_err();

@@ -27,6 +27,11 @@ fn with_queue(topology: Topology, queue: &str, exchange: &str, key: &str) -> Top
     topology.queue(QueueSpec::classic(queue)).binding(BindingSpec::queue(queue, exchange, key))
 }
 
+/// Describes a quorum queue to which windlass adds no argument.
+fn exact_quorum(name: &str) -> QueueSpec {
+    QueueSpec::new(name).argument("x-queue-type", "quorum")
+}
+
 fn message(id: &str) -> Message {
     Message::new("{}").with_id(id)
 }
@@ -337,23 +342,73 @@ async fn the_objects_of_other_calls_have_settings_too() {
     broker.create_queue("tc-own").await.unwrap();
     broker.bind("tc-own", "tc-own-bound", "#").await.unwrap();
     let _subscriber = broker.subscribe("tc-own-topic").await.unwrap();
-    let other = Topology::new().queue(QueueSpec::quorum("tc-own.dlq"));
+    let other = Topology::new().queue(exact_quorum("tc-own.dlq").argument("x-overflow", "reject-publish"));
     assert_fails(broker.declare(&other).await, ErrorKind::Refused, "`x-delivery-limit` is 1000000");
-    let [queue, dead_letters] =
-        ["tc-own", "tc-own.dlq"].map(|name| QueueSpec::quorum(name).argument("x-delivery-limit", 1_000_000));
+    let [queue, dead_letters] = ["tc-own", "tc-own.dlq"]
+        .map(|name| exact_quorum(name).delivery_limit(1_000_000).argument("x-overflow", "reject-publish"));
     let other = Topology::new().queue(queue.clone());
     assert_fails(broker.declare(&other).await, ErrorKind::Refused, "`x-dead-letter-exchange`");
     let queue = queue
         .argument("x-dead-letter-exchange", "")
         .argument("x-dead-letter-routing-key", "tc-own.dlq")
-        .argument("x-dead-letter-strategy", "at-least-once")
-        .argument("x-overflow", "reject-publish");
+        .argument("x-dead-letter-strategy", "at-least-once");
     broker.declare(&Topology::new().queue(queue).queue(dead_letters)).await.unwrap();
     for (name, kind) in [("tc-own-bound", "topic"), ("tc-own-topic", "fanout")] {
         let other = Topology::new().exchange(ExchangeSpec::direct(name));
         assert_fails(broker.declare(&other).await, ErrorKind::Refused, &format!("`type` is {kind:?}"));
         broker.declare(&Topology::new().exchange(ExchangeSpec::new(name, kind))).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn the_service_and_the_topology_of_the_readme_share_a_queue_in_either_order() {
+    let (service, announcer) = connect_twice().await;
+    for (queue, is_service_first) in [("tc-readme-a", true), ("tc-readme-b", false)] {
+        let topology = Topology::new()
+            .exchange(ExchangeSpec::topic(queue))
+            .queue(QueueSpec::quorum(queue))
+            .bind(queue, queue, "order.*");
+        for is_service in [is_service_first, !is_service_first, is_service_first] {
+            if is_service {
+                service.create_queue(queue).await.unwrap();
+            } else {
+                announcer.declare(&topology).await.unwrap();
+            }
+        }
+        announcer.publish_to(queue, "order.paid", message("paid")).await.unwrap();
+        assert_eq!(receive(&service.source(queue).await.unwrap()).await.message.id(), "paid");
+    }
+}
+
+#[tokio::test]
+async fn a_message_that_expires_in_a_declared_quorum_queue_becomes_a_dead_letter() {
+    let broker = declared(&Topology::new().queue(QueueSpec::quorum("tc-expiring"))).await;
+    broker.publish("tc-expiring", message("late").with_expiration(Duration::from_millis(1))).await.unwrap();
+    until("the message is a dead letter", async || ids(&broker, "tc-expiring.dlq").await == "late").await;
+}
+
+#[tokio::test]
+async fn an_existing_quorum_queue_may_lack_the_defaults_but_no_chosen_setting() {
+    let declare = async |broker: &Broker, queue| broker.declare(&Topology::new().queue(queue)).await;
+    let (broker, other) = connect_twice().await;
+    for existing in [exact_quorum("tc-lacks-all"), exact_quorum("tc-lacks-some").delivery_limit(1_000_000)] {
+        declare(&other, existing.clone()).await.unwrap();
+        let queue = QueueSpec::quorum(existing.name());
+        declare(&broker, queue.clone()).await.unwrap();
+        assert_fails(broker.stats(&format!("{}.dlq", queue.name())).await, ErrorKind::NotFound, "");
+        let refused = declare(&broker, queue.delivery_limit(5)).await;
+        assert_fails(refused, ErrorKind::Refused, "but 5 in the topology");
+        declare(&other, existing).await.unwrap();
+    }
+    declare(&other, QueueSpec::quorum("tc-lacks-none")).await.unwrap();
+    let single = QueueSpec::quorum("tc-lacks-none").argument("x-single-active-consumer", true);
+    assert_fails(declare(&broker, single).await, ErrorKind::Refused, "`x-single-active-consumer` is not set");
+}
+
+#[tokio::test]
+async fn a_topology_can_describe_the_dead_letter_queue_of_a_quorum_queue() {
+    declared(&Topology::new().queue(QueueSpec::quorum("tc-both")).queue(QueueSpec::classic("tc-both.dlq")))
+        .await;
 }
 
 #[tokio::test]

@@ -90,7 +90,7 @@ fn only_limits_that_delete_dead_letters_get_a_warning() {
     for (definition, deletes) in [
         (json!({ "delivery-limit": 10 }), true),
         (json!({ "message-ttl": 60_000 }), true),
-        (json!({ "max-length": 10 }), true),
+        (json!({ "max-length": 10 }), false),
         (json!({ "max-length-bytes": 10, "overflow": "drop-head" }), true),
         (json!({ "max-length": 10, "overflow": "reject-publish" }), false),
         (json!({ "message-ttl": 60_000, "dead-letter-exchange": "archive" }), false),
@@ -130,7 +130,15 @@ fn the_report_of_the_broker_is_enough_for_an_existing_queue() {
 
 #[test]
 fn the_default_limits_of_an_old_deployment_get_a_warning_with_their_own_fix() {
-    let with = |definition| warning(&[policy("windlass.orders.dlq", "dlq$", 100, definition)], &[], &[]);
+    let on = |arguments: Value, definition| {
+        let policies = [policy("windlass.orders.dlq", "dlq$", 100, definition)];
+        let queue = json!({ "name": "orders.dlq", "arguments": arguments });
+        let hazards = Policies::new(&policies, &[]).hazards(&queue, &[], true);
+        Threatened::of(&[], &hazards.as_dead_letter_queue, &[]).map(|all| all.to_string())
+    };
+    let chosen = json!({ "message-ttl": 60_000, "max-length": 100_000, "overflow": "drop-head" });
+    assert_eq!(on(json!({ "x-overflow": "reject-publish" }), chosen), None);
+    let with = |definition| on(json!({}), definition);
     let old = with(json!({ "message-ttl": 60_000, "max-length": 100_000, "overflow": "drop-head" })).unwrap();
     assert!(old.contains("`max-length` to 100000") && old.contains("`windlass create`"), "{old}");
     assert!(!old.contains("message-ttl"), "{old}");

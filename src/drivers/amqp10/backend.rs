@@ -30,6 +30,7 @@ use crate::drivers::rabbitmq_rules::lock::Locking;
 use crate::drivers::rabbitmq_rules::priority_guard::{PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
 use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
+use crate::drivers::rabbitmq_rules::risks::note_missing_defaults;
 use crate::drivers::rabbitmq_rules::wait::{Found, Way, WayBuilder};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -161,6 +162,7 @@ impl Backend for Amqp10Backend {
                 match node.describe(name).await {
                     Ok(found) => {
                         found.check_type(&SourceOptions::default())?;
+                        note_missing_defaults(&standard_queue(name), &found.declaration.arguments);
                         let own_settings = found.declaration.own_settings(name);
                         self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
                     }

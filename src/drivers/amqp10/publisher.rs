@@ -194,6 +194,9 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
     Err(match ended(reason.as_ref()).kind() {
         // The exchange before a queue ends with that queue.
         ErrorKind::NotFound if exchange.is_empty() => fail(ErrorKind::Unroutable),
+        _ if exchange.is_empty() && is_full => fail(ErrorKind::Refused).with_message(format!(
+            "{text}; if it looks empty, it holds the letters that its full dead-letter queue has refused"
+        )),
         _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
         ErrorKind::NotFound => missing_exchange("publish", exchange),
         _ => fail(ErrorKind::Other).with_message(format!(

@@ -16,7 +16,14 @@ pub(super) fn check_exchange(declared: &ExchangeSpec, existing: &ExchangeSpec) -
     check_argument(declared, "alternate-exchange", &declared.arguments, &existing.arguments)
 }
 
+/// Compares the variant of the declaration whose defaults the existing queue has.
 pub(super) fn check_queue(declared: &QueueSpec, existing: &QueueSpec) -> Result<()> {
+    let has_defaults = |variant: &&QueueSpec| {
+        let mut added = variant.added_arguments().iter();
+        added.all(|name| check_argument(variant, name, &variant.arguments, &existing.arguments).is_ok())
+    };
+    let variants = declared.variants();
+    let declared = variants.iter().find(has_defaults).unwrap_or(declared);
     let kind = existing.kind().unwrap_or("classic");
     check_setting(declared, "durable", declared.durable, existing.durable)?;
     check_setting(declared, "auto_delete", declared.auto_delete, existing.auto_delete)?;

@@ -13,8 +13,9 @@ use super::profile::{Kind, Profile};
 use crate::drivers::rabbitmq_rules::declaration::{Declaration, QueueAddress, own_queues, stream_refused};
 use crate::drivers::rabbitmq_rules::risks::{Hazard, hazards};
 use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::source::Risk;
 use crate::topology::QueueSpec;
-use crate::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
+use crate::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, bare_queue};
 
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
 const INVALID: &str = "0 (windlass inspects the queue)";
@@ -58,15 +59,14 @@ pub(super) async fn inspect_after(
     Inspector { client, operation, queue: &refused.name, first_guess }.run(None).await
 }
 
-/// Returns the hazards of a queue with this profile. One from the program's topology has none, because it is deliberate.
+/// Returns the hazards of a queue with this profile. The settings in the program's topology are deliberate, but nobody
+/// has chosen the broker's default.
 pub(super) fn hazards_of(client: &Client, queue: &str, profile: &Profile) -> Vec<Hazard> {
-    match &profile.declaration {
-        Some(declaration) if !client.has_declared(queue) => {
-            let virtual_host = &client.virtual_host();
-            hazards(declaration, QueueAddress { virtual_host, queue, version: profile.version })
-        }
-        _ => Vec::new(),
-    }
+    let Some(declaration) = &profile.declaration else { return Vec::new() };
+    let virtual_host = &client.virtual_host();
+    let mut found = hazards(declaration, QueueAddress { virtual_host, queue, version: profile.version });
+    found.retain(|hazard| hazard.risk == Risk::DefaultDeliveryLimit || !client.has_declared(queue));
+    found
 }
 
 struct Inspector<'a> {
@@ -125,8 +125,7 @@ impl Inspector<'_> {
     /// No guard is possible here, so a queue that was deleted since the look-up a moment ago would be created again.
     async fn usual_declaration(&self) -> Result<Option<Declaration>> {
         let declared = self.client.restorer.with_record(|record| record.queue(self.queue).cloned());
-        let bare =
-            [QueueSpec::new(self.queue), QueueSpec::classic(self.queue), QueueSpec::quorum(self.queue)];
+        let bare = [QueueSpec::new(self.queue), QueueSpec::classic(self.queue), bare_queue(self.queue)];
         let usual = own_queues(self.queue).into_iter().chain(bare);
         for QueueSpec { durable, auto_delete, arguments, .. } in declared.into_iter().chain(usual) {
             let guess = Declaration { durable, auto_delete, arguments };

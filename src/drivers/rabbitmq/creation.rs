@@ -11,6 +11,7 @@ use super::profile::Profile;
 use crate::broker::Binding;
 use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, unsuitable};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
+use crate::drivers::rabbitmq_rules::risks::note_missing_defaults;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::Risk;
@@ -39,6 +40,10 @@ impl Client {
         self.restorer.catch_up().await?;
         let mut session = self.session(DECLARE);
         for object in Object::all_of(topology) {
+            if let Object::Queue(queue) = &object {
+                self.restorer.add(Object::Queue(self.declare_queue(&mut session, queue, topology).await?));
+                continue;
+            }
             let via = self.restorer.connection_for(&object);
             session.declare(via, &object).await?.map_err(|error| object.explain(error))?;
             self.restorer.add(object);
@@ -81,6 +86,13 @@ impl Client {
         let order = if is_new { [&dead_letters, &queue] } else { [&queue, &dead_letters] };
         let mut session = self.session(CREATE);
         for settings in order {
+            // The broker could not report that an older dead-letter queue with such a name differs.
+            if settings.name != queue.name
+                && !Difference::is_safe_for(&settings.name)
+                && self.provide_dead_letter_queue(&mut session, CREATE, &settings.name).await?
+            {
+                continue;
+            }
             let existing = self.create_or_inspect(&mut session, settings).await?;
             if settings.name == queue.name {
                 existing.as_ref().map(&mut check).transpose()?;
@@ -125,6 +137,12 @@ impl Client {
         if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
             return;
         }
+        if self.has_declared(queue) {
+            return;
+        }
+        if let Some(found) = &profile.declaration {
+            note_missing_defaults(wanted, &found.arguments);
+        }
         // The user of a source may lack the permission to see the arguments, and could not warn of a limit that nobody chose.
         let mut hazards = hazards_of(self, queue, &profile).into_iter();
         if let Some(hazard) = hazards.find(|hazard| hazard.risk == Risk::DefaultDeliveryLimit) {
@@ -136,7 +154,11 @@ impl Client {
     pub(super) async fn declare_dead_letter_queue(&self, queue: &str) -> Result<()> {
         short("the queue name", queue)?;
         let via = self.connection_for_quorum_queue();
-        self.session(CREATE).declare(via, &Object::Queue(standard_queue(queue))).await?
+        match self.session(CREATE).declare(via, &Object::Queue(standard_queue(queue))).await? {
+            // A replica of another release was faster.
+            Err(error) if is_conflict(&error) => Ok(()),
+            declared => declared,
+        }
     }
 
     pub(super) async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {

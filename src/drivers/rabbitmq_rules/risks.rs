@@ -1,4 +1,4 @@
-//! Finds the risks of another program's queue, and warns once of each kind.
+//! Finds the risks of an existing queue, and warns once of each kind.
 //!
 //! The arguments of a queue never change, so a risk is no finding of a look, which can come and go.
 
@@ -9,7 +9,9 @@ use parking_lot::Mutex;
 use super::declaration::{Declaration, QueueAddress};
 use super::delivery_limit::delivery_limit_fix;
 use crate::error::Escaped;
+use crate::message::Headers;
 use crate::source::Risk;
+use crate::topology::QueueSpec;
 
 const LOG: &str = "windlass::risks";
 
@@ -75,6 +77,21 @@ pub(crate) fn hazards(queue: &Declaration, address: QueueAddress<'_>) -> Vec<Haz
     }
     found.dedup_by_key(|hazard| hazard.risk);
     found
+}
+
+/// Logs the arguments that an existing queue lacks, although a new one would have them.
+///
+/// It is no warning, because the harm depends on policies, which no client can see.
+pub(crate) fn note_missing_defaults(wanted: &QueueSpec, found: &Headers) {
+    let missing = Vec::from_iter(wanted.arguments.names().filter(|name| found.get(name).is_none()));
+    if !missing.is_empty() && found.get("x-queue-type") == wanted.arguments.get("x-queue-type") {
+        tracing::info!(
+            target: LOG, queue = wanted.name(),
+            "the existing queue lacks `{}`, so the broker can drop its messages at a limit, such as that of a policy; \
+             `docs/reference/rabbitmq.md` has the policy that protects an older queue",
+            missing.join("`, `")
+        );
+    }
 }
 
 /// The kinds of risk of which a broker has warned.

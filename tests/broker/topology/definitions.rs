@@ -82,13 +82,11 @@ fn the_virtual_host_must_be_clear() {
 
 #[test]
 fn the_queues_of_each_release_keep_their_type() {
+    let quorum = || QueueSpec::new("q").argument("x-queue-type", "quorum");
     for (mut entry, expected) in [
-        (json!({ "type": "quorum", "arguments": { "x-queue-type": "quorum" } }), QueueSpec::quorum("q")),
-        (
-            json!({ "type": "rabbit_quorum_queue", "arguments": { "x-queue-type": "quorum" } }),
-            QueueSpec::quorum("q"),
-        ),
-        (json!({ "type": "quorum", "description": "written by hand" }), QueueSpec::quorum("q")),
+        (json!({ "type": "quorum", "arguments": { "x-queue-type": "quorum" } }), quorum()),
+        (json!({ "type": "rabbit_quorum_queue", "arguments": { "x-queue-type": "quorum" } }), quorum()),
+        (json!({ "type": "quorum", "description": "written by hand" }), quorum()),
         (json!({ "type": "classic", "arguments": { "x-queue-type": "classic" } }), QueueSpec::classic("q")),
         (json!({ "type": "classic", "arguments": { "x-queue-type": "undefined" } }), QueueSpec::new("q")),
         (json!({ "type": "rabbit_classic_queue", "arguments": [] }), QueueSpec::new("q")),

@@ -123,7 +123,8 @@ impl Peer for Native {
     async fn create(&self, name: &str) -> String {
         let name = format!("native-{name}");
         let owner = windlass::open(&Node::shared().await.uri()).await.unwrap();
-        let queues = [name.clone(), format!("{name}.dlq")].map(QueueSpec::quorum);
+        let queues = [name.clone(), format!("{name}.dlq")]
+            .map(|name| QueueSpec::new(name).argument("x-queue-type", "quorum"));
         owner.declare(&queues.into_iter().fold(Topology::new(), Topology::queue)).await.unwrap();
         name
     }

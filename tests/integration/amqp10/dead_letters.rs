@@ -199,3 +199,28 @@ async fn limits_in_the_url_are_refused_with_the_fix() {
         assert_fails(windlass::open(&url).await, ErrorKind::Invalid, "`admin::Deployment`");
     }
 }
+
+/// The broker holds the refused letters in their own queue, which then refuses new messages.
+#[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_length_limit_for_all_queues_drops_no_dead_letter() {
+    let (foreign, broker) = Foreign::connect().await;
+    limit_all_queues(foreign.node, "policies", json!({"max-length": 100})).await;
+    broker.create_queue("orders").await.unwrap();
+    let (source, mut confirmed) = (broker.source("orders").await.unwrap(), 0);
+    let refusal = loop {
+        match broker.publish("orders", "invalid").await {
+            Ok(()) => confirmed += 1,
+            Err(error) => break error,
+        }
+        assert!(confirmed < 300, "the queues have no room for so many");
+        source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    };
+    assert!(refusal.to_string().contains("full dead-letter queue"), "{refusal}");
+    assert!(confirmed > 200, "{confirmed}");
+    crate::support::until("the two queues have all messages", async || {
+        let queues = foreign.node.management().queues(foreign.node.vhost()).await;
+        queues.iter().filter_map(|queue| queue["messages"].as_u64()).sum::<u64>() == confirmed
+    })
+    .await;
+}

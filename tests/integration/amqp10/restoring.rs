@@ -178,8 +178,11 @@ async fn the_lost_queues_of_an_exchange_return_together_when_one_is_created_agai
 #[tokio::test]
 async fn a_restored_queue_still_matches_its_topology() {
     let site = Site::new().await;
-    let topology =
-        Topology::new().queue(QueueSpec::quorum("billing").argument("x-delivery-limit", 1_000_000_i64));
+    let topology = Topology::new().queue(
+        QueueSpec::new("billing")
+            .argument("x-queue-type", "quorum")
+            .argument("x-delivery-limit", 1_000_000_i64),
+    );
     let owner = windlass::open(&site.foreign.node.uri()).await.unwrap();
     owner.declare(&topology).await.unwrap();
     site.service.create_queue("billing").await.unwrap();

@@ -25,7 +25,8 @@ async fn status_names_the_policies_that_delete_messages() {
         .unwrap();
     site.broker.publish_after("orders", "{}", Duration::from_secs(3_600)).await.unwrap();
     // Only a queue without a dead-letter exchange drops messages at its delivery limit.
-    let entries = QueueSpec::quorum("entries")
+    let entries = QueueSpec::new("entries")
+        .argument("x-queue-type", "quorum")
         .argument("x-delivery-limit", 1_000_000)
         .argument("x-single-active-consumer", true);
     site.broker.declare(&Topology::new().queue(entries)).await.unwrap();
@@ -35,7 +36,8 @@ async fn status_names_the_policies_that_delete_messages() {
     // Only the broker can match a pattern with a lookahead.
     put(&site, "policies", "tidy", r"^(?=orders)\w+\.wait\.", four_weeks.clone()).await;
     put(&site, "operator-policies", "plan", "^(hosted|parcels)", four_weeks).await;
-    put(&site, "policies", "short", r"^bills\.dlq$", json!({ "max-length": 10 })).await;
+    put(&site, "policies", "short", r"^bills\.dlq$", json!({ "max-length": 10, "overflow": "drop-head" }))
+        .await;
     put(&site, "policies", "full", r"^safe\b", json!({ "max-length": 10, "overflow": "reject-publish" }))
         .await;
     put(&site, "policies", "lazy", "^safer", json!({ "expires": 60_000, "queue-mode": "lazy" })).await;

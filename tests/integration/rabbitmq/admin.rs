@@ -112,7 +112,7 @@ async fn new_settings_apply_to_existing_queues() {
     bench.apply(&bench.deployment()).await;
     let deployment = Deployment::new("settings").queue("orders").queue("bills");
     let changed = bench.apply(&deployment.dead_letter_max_age_days(3).dead_letter_max_messages(10)).await;
-    let update = "max-length null -> 10, message-ttl null -> 259200000";
+    let update = "max-length null -> 10, message-ttl null -> 259200000, overflow null -> \"drop-head\"";
     let expected = [
         &format!(r#"update policy "windlass.bills.dlq": {update}"#),
         r#"update policy "windlass.bills": remove max-length"#,
@@ -212,12 +212,12 @@ async fn a_service_works_with_its_deployment() {
     let raw = bench.raw().await;
     let mut arguments = FieldTable::default();
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(1_000_000));
+    arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
     raw.declare("orders.dlq", QueueType::Quorum, arguments.clone()).await;
     for (name, text) in [
         ("x-dead-letter-exchange", ""),
         ("x-dead-letter-routing-key", "orders.dlq"),
         ("x-dead-letter-strategy", "at-least-once"),
-        ("x-overflow", "reject-publish"),
     ] {
         arguments.insert(name.into(), AMQPValue::LongString(text.into()));
     }

@@ -173,7 +173,9 @@ async fn existing_queues_users_and_policies_stay_as_they_are() {
 async fn the_program_removes_the_limits_that_an_earlier_release_has_set_by_default() {
     let (node, vhost) = (Node::shared().await, "pipeline-upgraded");
     node.delete_vhost_afterwards(vhost);
-    admin(node).apply(&Deployment::new(vhost).user("old").password("s3cr3t").queue("orders")).await.unwrap();
+    // With a limit, the dead-letter queue has the arguments that it had then.
+    let first = Deployment::new(vhost).user("old").password("s3cr3t").dead_letter_max_messages(1);
+    admin(node).apply(&first.queue("orders")).await.unwrap();
     let (url, month) = (url(node, "old:s3cr3t", vhost), 2_592_000_000_u64);
     for (length, deployment, mut expected, warns) in [
         (100_000, "", json!({}), false),

@@ -295,3 +295,15 @@ async fn errors_name_a_conflict_and_hide_the_user() {
         "{text}"
     );
 }
+
+#[tokio::test]
+async fn an_existing_quorum_queue_may_lack_the_defaults_of_a_topology() {
+    let gateway = lavinmq().await;
+    declare("bare", &[("x-queue-type", AMQPValue::LongString("quorum".into()))]).await;
+    declare("unusual", &[("x-queue-type", AMQPValue::LongString("quorum".into())), UNUSUAL]).await;
+    let broker = windlass::open(&gateway.url).await.unwrap();
+    for (queue, is_accepted) in [("new", true), ("new", true), ("bare", true), ("unusual", false)] {
+        let declared = broker.declare(&Topology::new().queue(QueueSpec::quorum(queue))).await;
+        assert_eq!(declared.is_ok(), is_accepted, "{queue}: {declared:?}");
+    }
+}

@@ -16,6 +16,7 @@ mod copies;
 #[cfg(feature = "all")]
 mod create_queues;
 mod dead_letters;
+mod declared;
 mod delay_plugin;
 mod events;
 mod exclusive;

@@ -32,7 +32,8 @@ async fn deploy_behind_a_failing_message(broker: &Broker, queue: &str) {
 
 /// Declares a keyed queue as 0.1.4 does.
 async fn declare_old_keyed_queue(broker: &Broker, queue: &str) {
-    let spec = QueueSpec::quorum(queue)
+    let spec = QueueSpec::new(queue)
+        .argument("x-queue-type", "quorum")
         .argument("x-delivery-limit", 1_000_000)
         .argument("x-single-active-consumer", true)
         .argument("x-consumer-timeout", 315_360_000_000_i64);

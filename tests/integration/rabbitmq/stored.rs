@@ -93,17 +93,17 @@ async fn messages_and_retries_are_written_as_in_both_formats() {
 /// The broker refuses a declaration with other arguments. Since format 2, `create_queue` accepts such a queue if the
 /// refusal has the word `inequivalent`.
 #[tokio::test]
-async fn format_2_can_declare_a_new_dead_letter_queue_again_and_accepts_a_new_queue() {
+async fn format_2_accepts_a_new_queue_and_its_dead_letter_queue() {
     let (node, _) = broker_with("format-2").await;
     let raw = Raw::connect(&node.uri()).await;
-    assert!(raw.count("format-2.dlq").await.is_some());
     let mut arguments = with_delivery_limit(FieldTable::default());
-    raw.declare("format-2.dlq", QueueType::Quorum, arguments.clone()).await;
-
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
     let durable = lapin::options::QueueDeclareOptions { durable: true, ..Default::default() };
-    let refusal = raw.channel().await.queue_declare("format-2".into(), durable, arguments).await.unwrap_err();
-    assert!(refusal.to_string().contains("inequivalent arg 'x-dead-letter-exchange'"), "{refusal}");
+    for (queue, argument) in [("format-2", "x-dead-letter-exchange"), ("format-2.dlq", "x-overflow")] {
+        let channel = raw.channel().await;
+        let refusal = channel.queue_declare(queue.into(), durable, arguments.clone()).await.unwrap_err();
+        assert!(refusal.to_string().contains(&format!("inequivalent arg '{argument}'")), "{refusal}");
+    }
 }
 
 #[tokio::test]

@@ -31,6 +31,9 @@ impl Store {
         topology.queues().iter().try_for_each(arguments::check_queue)?;
         topology.exchanges().iter().try_for_each(|spec| self.declare_exchange(spec))?;
         topology.queues().iter().try_for_each(|spec| self.declare_queue(spec, connection))?;
+        for spec in topology.queues() {
+            self.add_dead_letter_queue(spec);
+        }
         topology.bindings().iter().try_for_each(|spec| self.declare_binding(spec))
     }
 
@@ -42,6 +45,14 @@ impl Store {
         conflict::check_exchange(spec, &self.exchanges.create(spec.clone()).spec)
     }
 
+    /// Creates the dead-letter queue of a queue that has all its defaults.
+    fn add_dead_letter_queue(&mut self, spec: &QueueSpec) {
+        let declared = self.queues.get(&spec.name).and_then(Queue::spec);
+        if let Some(name) = declared.and_then(QueueSpec::added_dead_letter_queue) {
+            self.create_alone(&name, QueueSettings::Standard);
+        }
+    }
+
     pub(crate) fn declare_queue(&mut self, spec: &QueueSpec, connection: u64) -> Result<()> {
         let kind = self.kind;
         let queue = self.create_alone(&spec.name, QueueSettings::Undecided);
@@ -50,7 +61,11 @@ impl Store {
         }
         match &queue.settings {
             QueueSettings::Undecided => {
-                queue.settings = QueueSettings::Declared { spec: spec.clone(), connection };
+                let safest = spec.variants().remove(0);
+                if safest.added_dead_letter_queue().is_some() {
+                    queue.expired.get_or_insert_default();
+                }
+                queue.settings = QueueSettings::Declared { spec: safest, connection };
                 queue.set_sorting(Sorting::new(&kind, &spec.name, &queue.settings));
                 queue.dead_letters = dead_letter_queue(&spec.stem);
                 queue.exclusive = spec.exclusive;

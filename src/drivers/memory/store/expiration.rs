@@ -1,6 +1,7 @@
 //! Removes the messages that have waited for longer than their expiration.
 //!
-//! As on RabbitMQ, a queue from `create_queue` dead-letters them. They wait in it until someone looks at the dead letters.
+//! As on RabbitMQ, a queue with the settings of `create_queue` dead-letters them. They wait in it until someone looks at the
+//! dead letters.
 
 use std::time::Instant;
 

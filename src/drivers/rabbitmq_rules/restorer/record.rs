@@ -13,7 +13,6 @@ use super::own_calls::OwnCalls;
 #[cfg(feature = "rabbitmq")]
 use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
 use crate::topology::routing::Routes;
-#[cfg(feature = "rabbitmq")]
 use crate::topology::standard::standard_queue;
 use crate::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 
@@ -47,6 +46,15 @@ impl Record {
             Object::Binding(binding) if self.bindings.contains(&binding) => {}
             Object::Binding(binding) => self.bindings.push(binding),
         }
+    }
+
+    /// Notes that a queue of a topology has another variant on the broker. Its dead-letter queue returns with it.
+    pub(super) fn replace_queue(&mut self, old: &QueueSpec, variant: QueueSpec) {
+        let Some(queue) = self.queues.get_mut(&old.name).filter(|queue| *queue == old) else { return };
+        if let Some(name) = variant.added_dead_letter_queue() {
+            self.calls.add_queue(&name, Some(standard_queue(&name)));
+        }
+        *queue = variant;
     }
 
     pub(super) fn forget_queue(&mut self, queue: &str) {

@@ -32,6 +32,7 @@ impl Restorer {
             first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
         };
         self.verify_exchanges(requests, &objects, &mut answers).await?;
+        self.try_variants(requests, via, &objects, &mut answers).await?;
 
         let mut state = self.state();
         for (object, declared) in objects.iter().zip(answers) {
@@ -69,6 +70,27 @@ impl Restorer {
                 && requests.lacks_exchange(Via::Separate, &exchange.name).await?
             {
                 *answer = Declared::Failed(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the conflict of a queue that another replica has created again with more or fewer defaults.
+    async fn try_variants(
+        &self,
+        requests: &mut dyn Requests,
+        via: Via,
+        objects: &[Object],
+        answers: &mut [Declared],
+    ) -> Result<()> {
+        for (object, answer) in objects.iter().zip(answers) {
+            let (Object::Queue(queue), Declared::Conflict(_)) = (object, &answer) else { continue };
+            for variant in queue.variants().into_iter().filter(|variant| variant != queue) {
+                if let [Declared::Done] = requests.create(via, &Object::Queue(variant.clone())).await?[..] {
+                    self.with_record(|record| record.replace_queue(queue, variant));
+                    *answer = Declared::Done;
+                    break;
+                }
             }
         }
         Ok(())
