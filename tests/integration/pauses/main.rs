@@ -31,6 +31,7 @@ async fn a_service_loses_nothing_through_all_stages() {
         drill.create_queues_at_once(creation).await;
         drill.retry(&[first, second]).await;
         drill.dead_letter(dead_letters).await;
+        drill.site.slow_down_metadata().await;
         drill.delete(6, Rivals::Both, Some(deletion)).await;
         if drill.restart().await {
             // A queue can seem to work until the broker has to recover it.
@@ -94,6 +95,7 @@ async fn the_virtual_host_starts_after_deletions_beside_delayed_publishes() {
 
 async fn delete_and_restart(drill: &mut Drill, rivals: Rivals) {
     drill.add_replicas(5);
+    drill.site.slow_down_metadata().await;
     for _ in 0..15 {
         drill.delete(1, rivals, None).await;
     }

@@ -26,6 +26,9 @@ const DELAY: Duration = Duration::from_secs(33);
 /// The pause before a failed call is repeated.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// The time for which a consumer runs that is started again and again, and the pause between two such calls.
+const MOMENT: Duration = Duration::from_millis(10);
+
 /// What the handler does with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Fate {
@@ -171,6 +174,7 @@ impl Service {
         let handler = |_: bytes::Bytes, _: Context| async { Ok::<_, HandlerError>(()) };
         let source = self.broker.source(queue).await?;
         let consumer = QueueConsumer::with_codec(source, windlass::codec::Raw, handler).start()?;
+        SystemClock.sleep(MOMENT).await;
         consumer.stop().await.error.map_or(Ok(()), Err)
     }
 }
@@ -218,6 +222,7 @@ async fn keep_calling<'a, F: Future<Output = Result<()>>>(
             if call(queue).await.is_ok() && ends_at_success {
                 break;
             }
+            SystemClock.sleep(MOMENT).await;
         }
     };
     join_all(queues.iter().map(|queue| repeat(queue, true))).await;

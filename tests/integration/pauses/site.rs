@@ -83,6 +83,13 @@ impl Site {
         format!("{stops} × {stopped} ms on {} of {} nodes", nodes.len(), self.nodes().len())
     }
 
+    /// See [`Node::slow_down_metadata`].
+    pub(crate) async fn slow_down_metadata(&self) {
+        for node in self.nodes() {
+            node.slow_down_metadata().await;
+        }
+    }
+
     /// Shuts each node down gracefully, and starts it again. The first one stays down until `time`.
     pub(crate) async fn restart_not_before(&self, time: Instant) {
         for node in self.nodes() {

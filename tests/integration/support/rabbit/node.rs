@@ -292,6 +292,20 @@ impl Node {
         self.ctl(&["eval", if self.series() < Series(4, 3) { ON_CHANNELS } else { ON_QUEUES }]).await;
     }
 
+    /// Lets each change to a queue, an exchange or a binding wait for up to 25 ms, as a slow disk does, until the node restarts.
+    ///
+    /// The tests keep the broker's data in memory, where concurrent changes hardly ever overlap. Only Khepri is affected.
+    pub async fn slow_down_metadata(&self) {
+        const STUTTER: &str = "spawn(fun Stutter() ->
+            catch sys:suspend(rabbitmq_metadata),
+            timer:sleep(25),
+            catch sys:resume(rabbitmq_metadata),
+            timer:sleep(2),
+            Stutter()
+        end).";
+        self.ctl(&["eval", STUTTER]).await;
+    }
+
     /// Writes the broker's list of quorum queues to the disk.
     ///
     /// The broker does so some time after a queue was created. If it is killed before, the queue and its confirmed
