@@ -90,7 +90,7 @@ async fn the_virtual_host_starts_after_deletions_beside_starting_consumers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; see `tests/run long pauses`"]
 async fn the_virtual_host_starts_after_deletions_beside_delayed_publishes() {
-    Drill::repeat(async |drill| delete_and_restart(drill, Rivals::Publishers).await).await;
+    Drill::repeat(async |drill| delete_and_restart(drill, Rivals::NewPublishers).await).await;
 }
 
 async fn delete_and_restart(drill: &mut Drill, rivals: Rivals) {
@@ -107,8 +107,8 @@ async fn delete_and_restart(drill: &mut Drill, rivals: Rivals) {
 async fn a_deletion_beside_delayed_publishes_leaves_nothing_behind() {
     Drill::repeat(async |drill| {
         drill.add_replicas(2);
-        for _ in 0..46 {
-            drill.delete(1, Rivals::Publishers, None).await;
+        for count in [10, 10, 10, 10, 6] {
+            drill.delete(count, Rivals::Publishers, None).await;
         }
         drill.expect_no_leftovers().await;
     })

@@ -17,6 +17,8 @@ const MOMENT: Range<u64> = 50..800;
 pub(crate) enum Rivals {
     Consumers,
     Publishers,
+    /// Publishers whose first call, in which they declare what a delay needs, meets the deletion.
+    NewPublishers,
     Both,
 }
 
@@ -85,15 +87,19 @@ impl Drill {
         self.ask(0, Order::Create(queues.clone(), Vec::new())).await;
         let mut uses = Vec::new();
         for replica in self.replicas().skip(1) {
-            if rivals != Rivals::Publishers {
+            if matches!(rivals, Rivals::Consumers | Rivals::Both) {
                 uses.push(self.order(replica, Order::KeepStarting(queues.clone())));
             }
             if rivals != Rivals::Consumers {
                 uses.push(self.order(replica, Order::KeepPublishing(queues.clone())));
             }
         }
-        self.until("the queues are in use", |ledger| uses.iter().all(|order| ledger.busy.contains(order)))
+        if rivals != Rivals::NewPublishers {
+            self.until("the queues are in use", |ledger| {
+                uses.iter().all(|order| ledger.busy.contains(order))
+            })
             .await;
+        }
 
         SystemClock.sleep(Duration::from_millis(self.random.u64(..50))).await;
         let deletion = self.order(0, Order::Delete(queues.clone()));
