@@ -19,7 +19,7 @@ use windlass::overview::{QueueMetrics, Watch};
 use windlass::postgres::Postgres;
 use windlass::rabbitmq::RabbitMq;
 use windlass::redis::Redis;
-use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer, Schedule};
 
 fn any<T>() -> T {
     unreachable!()
@@ -53,9 +53,21 @@ fn brokers(broker: &Broker) {
     is_send((broker.create_queue(""), broker.delete_queue(""), broker.stats(""), broker.browse("", 1)));
 }
 
+fn exchanges_and_requests(broker: &Broker, context: &Context) {
+    is_send((broker.declare(any()), broker.bind("", "", ""), broker.unbind("", "", "")));
+    is_send((broker.publish_to("", "", ""), broker.broadcast_to("", "", "")));
+    is_send((broker.request("", "", any()), broker.request_to("", "", "", any())));
+    is_send((broker.reply(any(), ""), context.reply("")));
+}
+
+fn schedules(broker: &Broker, schedule: Schedule) {
+    is_send(schedule.start(broker, "", ""));
+}
+
 fn keys_and_limits(broker: &Broker, limit: &SharedLimit) {
     is_send((broker.create_keyed_queue("", 1), broker.convert_queue("", None)));
     is_send((broker.shared_limit("", 1, any()), limit.acquire()));
+    is_send((limit.pause(any()), limit.paused_for(), limit.resume()));
 }
 
 fn operations(letters: &DeadLetters, admin: &Admin) {
