@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
-use windlass::consumer::RetryPolicy;
 use windlass::source::{Nack, Settlement};
 use windlass::{
     BatchConsumer, BatchContext, ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer,
@@ -117,10 +116,8 @@ fn start_failing_once(
         tally.add(&body);
         Ok(())
     };
-    // With another policy, 0.1.4 would take the failures for an outage in a comparison.
     QueueConsumer::with_codec(source, Raw, handle)
         .max_concurrent(traffic.workers)
-        .retry_policy(RetryPolicy::for_up_to(Duration::from_secs(60)))
         .on_result(move |result, _| match result {
             Ok(()) => Settlement::Ack,
             Err(_) => Nack::retry_after(delay, "bench").into(),

@@ -173,8 +173,7 @@ impl Traffic {
             _ => Message::new(body),
         };
         if let Some(priority) = priority {
-            // The bench also compiles with 0.1.4, which has `with_priority` only for RabbitMQ.
-            message = message.with_header("windlass-priority", i64::from(priority));
+            message = message.with_priority(priority);
         }
         let Some(key) = key else { return message };
         match self.order {

@@ -18,7 +18,6 @@ use super::publish::{numbers, warm_up_and_measure};
 use crate::job::{Job, Task};
 use crate::meter::Measurement;
 use crate::report;
-use crate::side::Side;
 use crate::stage::Stage;
 use crate::traffic::sized_body;
 
@@ -34,8 +33,7 @@ pub(crate) struct Case {
 }
 
 pub(super) async fn measure(stage: &Stage<'_>) {
-    let mut sides = stage.sides();
-    sides.retain(|side| !matches!(side, Side::Baseline(_)));
+    let sides = stage.sides();
     let usual =
         Case { callers: 64, bytes: 200, has_plain_worker: false, time: stage.options.turn_time() / 2 };
     for (name, case) in [

@@ -10,10 +10,9 @@ use tokio::process::{Child, Command};
 use windlass::clock::{Clock, SystemClock};
 use windlass::rabbitmq::Properties;
 use windlass::source::DeadLetter;
-use windlass::topology::{BindingSpec, ExchangeSpec, QueueSpec, Topology};
 use windlass::{Broker, ErrorKind, Message};
 
-use crate::peer::{Peer, QUEUE, Request, fails_always};
+use crate::peer::{Peer, QUEUE, Request, fails_always, ledger_topology};
 use crate::support::rabbit::{Cluster, Options};
 use crate::support::{until, until_at_most};
 use crate::{Process, Version};
@@ -31,22 +30,6 @@ fn envelope(number: u32) -> Envelope {
         format!("order.{}", ["paid", "sent", "lost"][number as usize % 3]),
         [0, 2, 4, 5, 9, 0, 7][number as usize % 7],
     )
-}
-
-/// The dead-letter exchange drops a message that has lost its key.
-fn topology() -> Topology {
-    let orders = QueueSpec::quorum(QUEUE)
-        .argument("x-delivery-limit", 1_000)
-        .argument("x-dead-letter-exchange", "failed");
-    Topology::new()
-        .exchange(ExchangeSpec::topic("shop"))
-        .exchange(ExchangeSpec::topic("failed"))
-        .queue(orders)
-        .queue(QueueSpec::quorum("parked"))
-        .queue(QueueSpec::quorum("audit"))
-        .binding(BindingSpec::queue(QUEUE, "shop", "order.*"))
-        .binding(BindingSpec::queue("audit", "shop", "#"))
-        .binding(BindingSpec::queue("parked", "failed", "order.*"))
 }
 
 /// Dropping it kills the process.
@@ -76,7 +59,6 @@ impl Replica {
 async fn replica() {
     let (url, journal) = (std::env::var("URL").unwrap(), std::env::var("JOURNAL").unwrap());
     let mut peer = Peer::connect(&url).await.unwrap();
-    peer.broker.declare(&topology()).await.unwrap();
     peer.run(Request::StartJournal(journal.into())).await.unwrap();
     std::future::pending().await
 }
@@ -103,11 +85,10 @@ fn read(journal: &Path) -> Vec<(u32, Envelope)> {
     whole_lines.map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Takes the dead letters that have arrived. The release stores its own in `orders.dlq`.
+/// Takes the dead letters that have arrived.
 async fn take_dead_letters(broker: &Broker, letters: &mut Vec<(u32, Envelope)>) {
-    for queue in ["parked", "orders.dlq"] {
-        let count = broker.stats(queue).await.unwrap().ready;
-        let source = broker.source(queue).await.unwrap();
+        let count = broker.stats("parked").await.unwrap().ready;
+        let source = broker.source("parked").await.unwrap();
         for _ in 0..count {
             let delivery = source.receive().await.unwrap();
             let message = &delivery.message;
@@ -117,7 +98,6 @@ async fn take_dead_letters(broker: &Broker, letters: &mut Vec<(u32, Envelope)>) 
             source.ack(delivery.receipt).await.unwrap();
         }
         source.close().await.unwrap();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,8 +111,7 @@ async fn each_message_is_handled_or_dead_lettered_with_its_key_and_its_priority(
         format!("amqp://guest:guest@{}", hosts.join(","))
     };
     let broker = windlass::open(&url(0)).await.unwrap();
-    broker.declare(&topology()).await.unwrap();
-    broker.create_queue(QUEUE).await.unwrap();
+    broker.declare(&ledger_topology()).await.unwrap();
     let mut replicas = Vec::new();
     for index in 0..3 {
         replicas.push(Replica::start(Version::Released, &url(index), &journal).await);

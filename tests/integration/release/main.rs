@@ -88,7 +88,7 @@ async fn share(url: &str, [creator, guest]: [Version; 2]) {
     for (one, other) in [(&creator, &guest), (&guest, &creator)] {
         exchange_retries(one, other).await;
         exchange_a_dead_letter(one, other).await;
-        // The release has no `publish_after` over AMQP 1.0 and on Kafka.
+        // AMQP 1.0 and Kafka have no `publish_after`.
         if !url.starts_with("amqp10:") && !url.starts_with("kafka:") {
             exchange_a_delayed_message(one, other).await;
         }

@@ -21,6 +21,7 @@ use windlass::message::HeaderValue;
 use windlass::rabbitmq::Properties;
 use windlass::source::{Cause, DeadLetter, Nack, Receipt};
 use windlass::sqs::Sqs;
+use windlass::topology::{BindingSpec, ExchangeSpec, QueueSpec, Topology};
 use windlass::{
     Broker, ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer, Result,
 };
@@ -41,6 +42,8 @@ pub(crate) enum Request {
     /// Publishes the [`sample`].
     Publish,
     PublishAfter(Duration),
+    /// Publishes the sample with this priority, which is also its id.
+    PublishWithPriority(u8),
     /// Publishes each number of the range as a message.
     PublishNumbers(Range<u32>),
     PublishKeyed {
@@ -59,8 +62,8 @@ pub(crate) enum Request {
     Redrive,
     /// Starts a consumer of numbers, whose handlers wait for `Proceed`.
     StartConsumer(String),
-    /// Starts a consumer of numbers, of which some fail twice, and some [always](fails_always). For each success, it
-    /// appends the number, the routing key and the priority to this file.
+    /// Declares the [`ledger_topology`], and starts a consumer of numbers, of which some fail twice, and some
+    /// [always](fails_always). For each success, it appends the number, the routing key and the priority to this file.
     StartJournal(PathBuf),
     Proceed,
     /// Lets the first attempt of each further number fail.
@@ -113,6 +116,22 @@ pub(crate) fn fails_always(number: u32) -> bool {
     number.is_multiple_of(10)
 }
 
+/// The dead-letter exchange drops a message that has lost its key.
+pub(crate) fn ledger_topology() -> Topology {
+    let orders = QueueSpec::quorum(QUEUE)
+        .argument("x-delivery-limit", 1_000)
+        .argument("x-dead-letter-exchange", "failed");
+    Topology::new()
+        .exchange(ExchangeSpec::topic("shop"))
+        .exchange(ExchangeSpec::topic("failed"))
+        .queue(orders)
+        .queue(QueueSpec::quorum("parked"))
+        .queue(QueueSpec::quorum("audit"))
+        .binding(BindingSpec::queue(QUEUE, "shop", "order.*"))
+        .binding(BindingSpec::queue("audit", "shop", "#"))
+        .binding(BindingSpec::queue("parked", "failed", "order.*"))
+}
+
 pub(crate) struct Peer {
     pub(crate) broker: Broker,
     held: Option<(Arc<dyn MessageSource>, Receipt)>,
@@ -154,6 +173,9 @@ impl Peer {
             Request::CreateKeyedQueue => self.broker.create_keyed_queue(QUEUE, 1).await?,
             Request::Publish => self.broker.publish(QUEUE, sample()).await?,
             Request::PublishAfter(delay) => self.broker.publish_after(QUEUE, sample(), delay).await?,
+            Request::PublishWithPriority(priority) => {
+                self.broker.publish(QUEUE, sample().with_id(priority.to_string()).with_priority(priority)).await?;
+            }
             Request::PublishNumbers(numbers) => {
                 for number in numbers {
                     self.broker.publish(QUEUE, number.to_string()).await?;
@@ -230,6 +252,7 @@ impl Peer {
     }
 
     async fn start_journal(&self, path: &Path) -> Result<ConsumerHandle> {
+        self.broker.declare(&ledger_topology()).await?;
         let journal = File::options().create(true).append(true).open(path).expect("the journal opens");
         let handle = move |number: u32, context: Context| {
             if fails_always(number) || number % 5 == 1 && context.attempt() < 3 {
@@ -237,7 +260,7 @@ impl Peer {
             }
             let message = context.message();
             let priority = message.metadata::<Properties>().and_then(|properties| properties.priority);
-            let line = format!("{}\n", json!([number, [message.route().map(|route| &route.key), priority]]));
+            let line = format!("{}\n", json!([number, [message.routing_key(), priority]]));
             std::future::ready((&journal).write_all(line.as_bytes()).map_err(HandlerError::failed))
         };
         let consumer = QueueConsumer::new(self.broker.source(QUEUE).await?, handle).max_concurrent(4);
