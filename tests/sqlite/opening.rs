@@ -16,6 +16,7 @@ const COMMAND: &str = "run `windlass migrate --url <URL>`";
 const FORMAT_4: &str = include_str!("format-4.sql");
 const FORMAT_5: &str = include_str!("format-5.sql");
 const FORMAT_6: &str = include_str!("format-6.sql");
+const FORMAT_7: &str = include_str!("format-7.sql");
 
 /// A message in each state. `stored.rs` has those of keyed queues.
 const FILL: &str = r#"
@@ -80,8 +81,10 @@ async fn three_replicas_bring_each_format_to_the_schema_of_a_new_file_with_all_m
         (FORMAT_4, &plain),
         (without_keys(FORMAT_5), &plain),
         (without_keys(FORMAT_6), &plain),
+        (without_keys(FORMAT_7), &plain),
         (FORMAT_5, &keyed),
         (FORMAT_6, &keyed),
+        (FORMAT_7, &keyed),
     ] {
         let file = create(script);
         let rows: String = file.select(ROWS);
@@ -93,7 +96,7 @@ async fn three_replicas_bring_each_format_to_the_schema_of_a_new_file_with_all_m
 }
 
 #[tokio::test]
-async fn a_file_of_the_last_release_opens_although_it_cannot_be_migrated() {
+async fn a_file_of_format_6_opens_although_it_cannot_be_migrated() {
     let file = create(FORMAT_6);
     let (before, logs) = (catalog(&file), Logs::default());
     let _logging = log_to(logs.clone());

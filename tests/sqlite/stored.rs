@@ -1,19 +1,22 @@
-//! The tables and rows of [formats 4 to 6](crate::support::stored), whose schema has version 1.
+//! The tables and rows of [formats 4 to 7](crate::support::stored), whose schema has version 1.
 
 use std::time::Duration;
 
+use windlass::Message;
 use windlass::broker::{Once, Published};
 use windlass::inbox::Inbox;
 use windlass::source::Nack;
 
 use crate::support::stored::{
-    AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PROPERTIES,
-    assert_dead_letter, assert_keyed_backlog, assert_limit_continues, assert_order, assert_relayed,
-    dead_letter_properties, drop_a_delivery, fail_three_times, nack_next, order, publish_keyed_backlog,
-    recent,
+    AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PRIORITY_9, PROPERTIES,
+    SCHEDULE_EXPIRY, SCHEDULE_KEY, assert_dead_letter, assert_keyed_backlog, assert_limit_continues,
+    assert_order, assert_relayed, assert_schedule_continues, dead_letter_properties, drop_a_delivery,
+    fail_three_times, nack_next, order, publish_keyed_backlog, recent,
 };
 use crate::support::{receive, until};
 use crate::{File, set_up};
+
+const FORMAT_7: &str = include_str!("format-7.sql");
 
 const VERSION_1: &str = "
 CREATE TABLE windlass_schema (version INTEGER PRIMARY KEY);
@@ -147,8 +150,8 @@ async fn new_and_migrated_files_have_the_columns_indexes_and_triggers_of_format_
 }
 
 #[tokio::test]
-async fn a_keyed_queue_of_format_5_or_6_keeps_its_order() {
-    for file in [keyed_file(), keyed_file_from(include_str!("format-6.sql"))] {
+async fn a_keyed_queue_of_formats_5_to_7_keeps_its_order() {
+    for file in [include_str!("format-5.sql"), include_str!("format-6.sql"), FORMAT_7].map(keyed_file_from) {
         // The triggers add the notes.
         file.execute(&format!(
             "INSERT INTO windlass_messages VALUES
@@ -239,4 +242,37 @@ async fn a_dropped_message_is_marked_as_in_format_5() {
     let (file, broker) = set_up().await;
     drop_a_delivery(&broker).await;
     assert_eq!(file.select::<String>("SELECT properties FROM windlass_messages"), DROPPED);
+}
+
+/// Returns a file that 0.2.0 has created, with the queue `orders`.
+fn file_of_format_7() -> File {
+    let file = File::new();
+    file.execute(FORMAT_7);
+    file.execute("INSERT INTO windlass_queues (name) VALUES ('orders'), ('orders.dlq')");
+    file
+}
+
+#[tokio::test]
+async fn a_priority_is_read_and_written_as_in_format_7() {
+    let file = file_of_format_7();
+    file.execute(&format!(
+        "INSERT INTO windlass_publish (queue, id, body, properties) VALUES
+            ('orders', 'plain', '', NULL), ('orders', 'stored', '', '{PRIORITY_9}')"
+    ));
+    let broker = file.open("").await;
+    broker.publish("orders", Message::new("").with_id("new").with_priority(9)).await.unwrap();
+    assert_eq!(
+        file.select::<String>("SELECT properties FROM windlass_messages WHERE id = 'new'"),
+        PRIORITY_9
+    );
+    assert_eq!(crate::ids(&broker, "orders").await, ["stored", "new", "plain"]);
+}
+
+#[tokio::test]
+async fn a_schedule_of_format_7_continues() {
+    let file = file_of_format_7();
+    file.execute(&format!(
+        "INSERT INTO windlass_keys VALUES ('orders', '{SCHEDULE_KEY}', {SCHEDULE_EXPIRY})"
+    ));
+    assert_schedule_continues(&file.open("").await).await;
 }

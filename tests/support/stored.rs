@@ -4,7 +4,8 @@
 //! is that of 0.1.0, commit 64a41b3. Format 3 is that of 0.1.1, commit c85670a, and adds Kafka, NATS, BullMQ and JSON
 //! Lines. Format 4 is that of 0.1.2, commit ee5cb53, and adds SQLite, the inbox, the outbox and PostgreSQL's schema 3.
 //! Format 5 is that of 0.1.3, commit e8970726, and adds keyed queues, shared limits, throughput counters and PostgreSQL's
-//! schema 4. Format 6 is that of 0.1.4, commit ce6b7667. Format 7 is that of 0.2.0, and replaces RabbitMQ's wait queues.
+//! schema 4. Format 6 is that of 0.1.4, commit ce6b7667. Format 7 is that of 0.2.0, commit b33f4a29. It adds priorities,
+//! schedules and PostgreSQL's schema 6, and replaces RabbitMQ's wait queues.
 //!
 //! Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
 
@@ -12,11 +13,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::TryStreamExt;
+use windlass::broker::{Once, Published};
 use windlass::clock::{Clock, SystemClock};
 use windlass::memory::MemoryBroker;
 use windlass::outbox::Outbox;
 use windlass::source::{Cause, DeadLetter, Nack};
-use windlass::{Broker, Context, Message, MessageSource};
+use windlass::{Broker, Context, Message, MessageSource, Schedule};
 
 use super::wait::{bounded, receive};
 
@@ -55,6 +57,15 @@ pub const KEYED_OUTBOX_ROW: &str =
 
 /// The properties of a message without headers, after a stream has dropped it.
 pub const DROPPED: &str = r#"{"headers":{"windlass-last-error":"dropped"}}"#;
+
+/// The properties of a message with the priority 9.
+pub const PRIORITY_9: &str = r#"{"headers":{"windlass-priority":9}}"#;
+
+/// The deduplication key under which the schedule `report` records its first start.
+pub const SCHEDULE_KEY: &str = "windlass-schedule-cf2d32ad-1920-5ada-ba6b-a2226404989b";
+
+/// The expiry of that key, in milliseconds, after a first start at [`AT`] with the times `0 * * * *`.
+pub const SCHEDULE_EXPIRY: i64 = 4_853_600_000_114;
 
 pub fn order() -> Message {
     Message::new(BODY)
@@ -198,6 +209,19 @@ pub async fn assert_limit_continues(
     let next = load().await;
     assert!(next >= last + 1_000_000, "{next} is too soon after {last}");
     recent(next.unsigned_abs() / 1_000_000);
+}
+
+/// Checks that the schedule of [`SCHEDULE_KEY`] is no new one for the queue `orders`, so that it runs its missed tick.
+pub async fn assert_schedule_continues(broker: &Broker) {
+    let start = SystemClock.wall();
+    let _schedule = Schedule::cron("report", "0 * * * *").start(broker, "orders", "{}").await.unwrap();
+    let message = receive(&broker.source("orders").await.unwrap()).await.message;
+    let tick = message.headers().get("windlass-tick").unwrap().as_str().unwrap();
+    assert!(tick.ends_with(":00:00Z") && message.tick().unwrap() < start + Duration::from_secs(60), "{tick}");
+    assert_eq!(message.id(), format!("report@{tick}"));
+    // A replica of the release publishes the same tick with this key.
+    let once = Once::new(format!("windlass-tick:report@{tick}"), Duration::from_secs(3_600));
+    assert_eq!(broker.publish_once("orders", "{}", once).await.unwrap(), Published::Duplicate);
 }
 
 /// Publishes a message, retries it twice, and dead-letters it. Returns the source, which writes its counters while it is open.

@@ -5,7 +5,7 @@ use tokio_postgres::Client;
 use windlass::ErrorKind;
 use windlass::postgres::SCHEMA;
 
-use crate::released::{self, SCHEMA_2, SCHEMA_3, SCHEMA_4, SCHEMA_5};
+use crate::released::{self, SCHEMA_2, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6};
 use crate::support::{Logs, log_to, receive, until};
 use crate::{assert_fails, connect, connector, end_sessions, new_database, upgrade};
 
@@ -74,7 +74,7 @@ async fn assert_each_state_continues(url: &str, client: &Client) {
 #[tokio::test]
 async fn three_replicas_bring_each_version_to_the_schema_of_a_new_database_with_all_messages() {
     let new = texts(&create("opened_new", SCHEMA).await.2, CATALOG).await;
-    for (version, script) in (1..).zip([released::SCHEMA, SCHEMA_2, SCHEMA_3, SCHEMA_4, SCHEMA_5]) {
+    for (version, script) in (1..).zip([released::SCHEMA, SCHEMA_2, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6]) {
         let (_, url, client) = create(&format!("opened_{version}"), script).await;
         let rows = texts(&client, ROWS).await;
         for opened in join_all([&*url; 3].map(windlass::open)).await {
@@ -96,7 +96,7 @@ async fn all_migrations_can_run_again_to_repair_a_schema() {
 }
 
 #[tokio::test]
-async fn a_service_that_may_not_migrate_starts_on_the_schema_of_the_last_release_with_one_warning() {
+async fn a_service_that_may_not_migrate_starts_on_version_5_with_one_warning() {
     let (service, _, client) = create("unprivileged", SCHEMA_5).await;
     grant(&client, "unprivileged").await;
     let logs = Logs::default();

@@ -14,6 +14,9 @@ pub(crate) const SCHEMA_4: &str = include_str!("format-5.sql");
 /// Version 5 of the schema, which 0.1.4 creates.
 pub(crate) const SCHEMA_5: &str = include_str!("format-6.sql");
 
+/// Version 6 of the schema, which 0.2.0 creates.
+pub(crate) const SCHEMA_6: &str = include_str!("format-7.sql");
+
 pub(crate) const INSERT: &str = "
 INSERT INTO windlass.messages (queue, body, id, properties, due_at)
 SELECT unnest($1), unnest($2), unnest($3), unnest($4)::json, now() + make_interval(secs => unnest($5))";

@@ -1,20 +1,20 @@
-//! The schema and rows of [formats 2 to 6](crate::support::stored).
+//! The schema and rows of [formats 2 to 7](crate::support::stored).
 
 use std::time::Duration;
 
 use tokio_postgres::Client;
-use windlass::Broker;
 use windlass::broker::{Once, Published};
 use windlass::inbox::Inbox;
 use windlass::postgres::SCHEMA;
 use windlass::source::Nack;
+use windlass::{Broker, Message};
 
-use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5, SCHEMA_5 as FORMAT_6};
+use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5, SCHEMA_5 as FORMAT_6, SCHEMA_6 as FORMAT_7};
 use crate::support::stored::{
-    AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PROPERTIES,
-    assert_dead_letter, assert_keyed_backlog, assert_limit_continues, assert_order, assert_relayed, cause,
-    dead_letter_properties, dead_lettered_at, drop_a_delivery, fail_three_times, nack_next, order,
-    publish_keyed_backlog, retry_properties,
+    AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PRIORITY_9, PROPERTIES,
+    SCHEDULE_EXPIRY, SCHEDULE_KEY, assert_dead_letter, assert_keyed_backlog, assert_limit_continues,
+    assert_order, assert_relayed, assert_schedule_continues, cause, dead_letter_properties, dead_lettered_at,
+    drop_a_delivery, fail_three_times, nack_next, order, publish_keyed_backlog, retry_properties,
 };
 use crate::support::{receive, until};
 use crate::{connect, shared_server, url};
@@ -59,13 +59,15 @@ async fn row(client: &Client) -> (String, String) {
 }
 
 #[tokio::test]
-async fn the_schema_contains_those_of_formats_2_4_and_5() {
+async fn the_schema_contains_those_of_formats_2_4_5_and_7() {
     let catalog = async |name, script| -> Vec<String> {
         let (_, client) = create(name, &[script]).await;
         client.query(CATALOG, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
     };
     let current = catalog("catalog_current", SCHEMA).await;
-    for (name, script) in [("catalog_2", FORMAT_2), ("catalog_4", FORMAT_4), ("catalog_5", FORMAT_5)] {
+    for (name, script) in
+        [("catalog_2", FORMAT_2), ("catalog_4", FORMAT_4), ("catalog_5", FORMAT_5), ("catalog_7", FORMAT_7)]
+    {
         for line in catalog(name, script).await {
             // No process since 0.1.4 calls this function.
             let is_removed = line.starts_with("reserve ");
@@ -154,7 +156,7 @@ async fn texts(client: &Client, select: &str) -> Vec<String> {
 
 /// Restores the rows of the keyed queue `orders`, and checks its order after the migration.
 async fn assert_restored_backlog(name: &str, rows: &str) {
-    for (format, script) in [(5, FORMAT_5), (6, FORMAT_6)] {
+    for (format, script) in [(5, FORMAT_5), (6, FORMAT_6), (7, FORMAT_7)] {
         let (url, client) = create(&format!("{name}_{format}"), &[script]).await;
         // Triggers would rewrite the rows.
         let restore =
@@ -269,4 +271,30 @@ async fn a_dropped_message_is_marked_as_in_format_5() {
     let (broker, client) = database("stored_dropped", &[FORMAT_5]).await;
     drop_a_delivery(&broker).await;
     assert_eq!(row(&client).await.1, DROPPED);
+}
+
+#[tokio::test]
+async fn a_priority_is_read_and_written_as_in_format_7() {
+    let (url, client) = create("stored_priority", &[FORMAT_7]).await;
+    let publish =
+        "SELECT windlass.publish('orders', '', 'plain'), windlass.publish('orders', '', 'stored', $1)";
+    client.execute(publish, &[&PRIORITY_9]).await.unwrap();
+    let broker = windlass::open(&url).await.unwrap();
+    broker.publish("orders", Message::new("").with_id("new").with_priority(9)).await.unwrap();
+    assert_eq!(
+        texts(&client, "SELECT properties::text FROM windlass.messages WHERE id = 'new'").await,
+        [PRIORITY_9]
+    );
+    let messages = broker.browse("orders", 3).await.unwrap();
+    assert_eq!(Vec::from_iter(messages.iter().map(Message::id)), ["stored", "new", "plain"]);
+}
+
+#[tokio::test]
+async fn a_schedule_of_format_7_continues() {
+    let (url, client) = create("stored_schedule", &[FORMAT_7]).await;
+    let store = format!(
+        "INSERT INTO windlass.keys VALUES ('orders', '{SCHEDULE_KEY}', to_timestamp({SCHEDULE_EXPIRY} / 1000.0))"
+    );
+    client.batch_execute(&store).await.unwrap();
+    assert_schedule_continues(&windlass::open(&url).await.unwrap()).await;
 }
