@@ -87,17 +87,17 @@ fn read(journal: &Path) -> Vec<(u32, Envelope)> {
 
 /// Takes the dead letters that have arrived.
 async fn take_dead_letters(broker: &Broker, letters: &mut Vec<(u32, Envelope)>) {
-        let count = broker.stats("parked").await.unwrap().ready;
-        let source = broker.source("parked").await.unwrap();
-        for _ in 0..count {
-            let delivery = source.receive().await.unwrap();
-            let message = &delivery.message;
-            assert!(DeadLetter::of(message).unwrap().cause.code().starts_with("retry_exhausted"));
-            let priority = message.metadata::<Properties>().unwrap().priority.unwrap();
-            letters.push((message.id().parse().unwrap(), (message.route().unwrap().key.clone(), priority)));
-            source.ack(delivery.receipt).await.unwrap();
-        }
-        source.close().await.unwrap();
+    let count = broker.stats("parked").await.unwrap().ready;
+    let source = broker.source("parked").await.unwrap();
+    for _ in 0..count {
+        let delivery = source.receive().await.unwrap();
+        let message = &delivery.message;
+        assert!(DeadLetter::of(message).unwrap().cause.code().starts_with("retry_exhausted"));
+        let priority = message.metadata::<Properties>().unwrap().priority.unwrap();
+        letters.push((message.id().parse().unwrap(), (message.route().unwrap().key.clone(), priority)));
+        source.ack(delivery.receipt).await.unwrap();
+    }
+    source.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ mod kafka_groups;
 mod keyed;
 mod peer;
 mod priorities;
+mod rabbitmq;
 mod shared_limit;
 
 use std::process::Stdio;

@@ -31,6 +31,9 @@ pub(crate) const QUEUE: &str = "orders";
 /// The delay after a failed call. A consumer needs less time to stop.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// A delay that passes two of RabbitMQ's wait queues, and that no test waits for.
+pub(crate) const LONG_DELAY: Duration = Duration::from_secs(1_024 + 512);
+
 /// The rate of the shared limit.
 pub(crate) const CALLS_PER_SECOND: u32 = 10;
 
@@ -39,8 +42,17 @@ pub(crate) enum Request {
     CreateQueue,
     /// Creates the queue with one message in flight per key.
     CreateKeyedQueue,
+    /// Declares the topology of the README.
+    Declare,
+    /// Claims the queue. Its source then serves each `Receive`, until `Unclaim`.
+    Claim,
+    Unclaim,
+    /// Creates another queue, and all that a consumer and a delayed message need.
+    UseQueue(String),
     /// Publishes the [`sample`].
     Publish,
+    /// Publishes the sample to the exchange of the README, with this routing key.
+    PublishRouted(String),
     PublishAfter(Duration),
     /// Publishes the sample with this priority, which is also its id.
     PublishWithPriority(u8),
@@ -55,6 +67,8 @@ pub(crate) enum Request {
     /// Like `Receive`, but keeps the message in flight until `Settle`.
     Hold,
     Settle(Outcome),
+    /// Returns the routing key of the last received message.
+    RoutingKey,
     /// Waits until the shared limit has allowed this number of calls.
     Acquire(u32),
     ListDeadLetters,
@@ -116,6 +130,11 @@ pub(crate) fn fails_always(number: u32) -> bool {
     number.is_multiple_of(10)
 }
 
+fn readme_topology() -> Topology {
+    let topology = Topology::new().exchange(ExchangeSpec::topic("shop")).queue(QueueSpec::quorum(QUEUE));
+    topology.bind(QUEUE, "shop", "order.*")
+}
+
 /// The dead-letter exchange drops a message that has lost its key.
 pub(crate) fn ledger_topology() -> Topology {
     let orders = QueueSpec::quorum(QUEUE)
@@ -134,7 +153,9 @@ pub(crate) fn ledger_topology() -> Topology {
 
 pub(crate) struct Peer {
     pub(crate) broker: Broker,
+    claimed: Option<Arc<dyn MessageSource>>,
     held: Option<(Arc<dyn MessageSource>, Receipt)>,
+    routing_key: Option<String>,
     consumers: Vec<ConsumerHandle>,
     may_proceed: watch::Sender<bool>,
     calls: Arc<Mutex<Calls>>,
@@ -153,7 +174,9 @@ impl Peer {
         let broker = if url.starts_with("http://") { sqs(url)? } else { windlass::open(url).await? };
         Ok(Self {
             broker,
+            claimed: None,
             held: None,
+            routing_key: None,
             consumers: Vec::new(),
             may_proceed: watch::Sender::new(false),
             calls: Arc::default(),
@@ -169,12 +192,20 @@ impl Peer {
             Request::Redrive => return Ok(letters.redrive().await?.done.into()),
             Request::Handled => return Ok(json!(self.calls.lock().unwrap().handled)),
             Request::Failed => return Ok(json!(self.calls.lock().unwrap().failed)),
+            Request::RoutingKey => return Ok(json!(self.routing_key)),
             Request::CreateQueue => self.broker.create_queue(QUEUE).await?,
             Request::CreateKeyedQueue => self.broker.create_keyed_queue(QUEUE, 1).await?,
+            Request::Declare => self.broker.declare(&readme_topology()).await?,
+            Request::Claim => self.claimed = Some(self.broker.claim(QUEUE).await?),
+            Request::Unclaim => self.claimed.take().expect("the queue is claimed").close().await?,
+            Request::UseQueue(queue) => self.use_queue(&queue).await?,
+            Request::PublishRouted(key) => self.broker.publish_to("shop", &key, sample()).await?,
             Request::Publish => self.broker.publish(QUEUE, sample()).await?,
             Request::PublishAfter(delay) => self.broker.publish_after(QUEUE, sample(), delay).await?,
             Request::PublishWithPriority(priority) => {
-                self.broker.publish(QUEUE, sample().with_id(priority.to_string()).with_priority(priority)).await?;
+                self.broker
+                    .publish(QUEUE, sample().with_id(priority.to_string()).with_priority(priority))
+                    .await?;
             }
             Request::PublishNumbers(numbers) => {
                 for number in numbers {
@@ -207,10 +238,14 @@ impl Peer {
     }
 
     async fn hold(&mut self) -> Result<Value> {
-        let source = self.broker.source(QUEUE).await?;
+        let source = match &self.claimed {
+            Some(source) => Arc::clone(source),
+            None => self.broker.source(QUEUE).await?,
+        };
         let delivery = source.receive().await?;
         // Otherwise the source could prefetch the next attempt, which NATS would count.
         source.release().await?;
+        self.routing_key = delivery.message.routing_key().map(str::to_owned);
         self.held = Some((source, delivery.receipt));
         Ok(describe(&delivery.message))
     }
@@ -224,7 +259,13 @@ impl Peer {
             Outcome::DeadLetter => source.nack(receipt, Nack::dead_letter(cause)),
         };
         settled.await?;
-        source.close().await
+        if self.claimed.is_some() { Ok(()) } else { source.close().await }
+    }
+
+    async fn use_queue(&self, queue: &str) -> Result<()> {
+        self.broker.create_queue(queue).await?;
+        self.broker.source(queue).await?.close().await?;
+        self.broker.publish_after(queue, sample(), LONG_DELAY).await
     }
 
     async fn acquire(&self, calls: u32) -> Result<()> {
