@@ -228,7 +228,7 @@ impl Broker {
             self.0.facts.check_expiration(&message)?;
             Ok(backend.republish(view, message))
         };
-        self.traced(queue, message, republish).await
+        self.traced_as_is(queue, message, republish).await
     }
 
     pub(crate) fn needs_serial_publishing(&self, queue: &str) -> bool {
@@ -254,7 +254,20 @@ impl Broker {
 
     /// Puts the trace context of a new span on the message, and publishes it in that span. `publish` checks the message in
     /// this final form, and returns the call of the backend.
-    async fn traced<T, F>(
+    fn traced<T, F>(
+        &self,
+        destination: &str,
+        message: Message,
+        publish: impl FnOnce(Message) -> Result<F>,
+    ) -> impl Future<Output = Result<T>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        self.traced_as_is(destination, message.with_own_deadline(|| self.clock().wall()), publish)
+    }
+
+    /// Like [`traced`](Self::traced), for a stored message, which keeps its deadline.
+    async fn traced_as_is<T, F>(
         &self,
         destination: &str,
         message: Message,

@@ -5,7 +5,8 @@
 //! [`MessageSourceExt`].
 //!
 //! [`StreamDelivery::settle`] acks, retries or dead-letters a message by the result of your work. A message that
-//! [keeps killing the process](crate::guide::reference::poison_messages) is dead-lettered by the stream.
+//! [keeps killing the process](crate::guide::reference::poison_messages) is dead-lettered by the stream, as is one that has
+//! [expired](crate::Message::with_expiration).
 //! On a [keyed queue](crate::guide::ordering#keyed-queues) with a limit of 1, the next message of a key arrives only after the
 //! last one is acked or dead-lettered.
 //! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::streams).

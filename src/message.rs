@@ -46,7 +46,9 @@ pub use trace::TraceParent;
 #[doc(hidden)]
 pub use trace::{Propagation, RawContext};
 
-pub(crate) use expiration::{cannot_expire, refuse_expiration};
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) use expiration::limit_deadline;
+pub(crate) use expiration::{cannot_expire, refuse_expiration, withheld_expiration};
 pub(crate) use id::Identity;
 pub(crate) use random_id::RandomIds;
 pub(crate) use recent::RecentMessages;
@@ -133,7 +135,7 @@ impl Message {
     pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
 
     /// The headers in which a copy has the `expiration`, the `user_id` and the `cluster_id` of its original on RabbitMQ.
-    pub(crate) const WITHHELD: [&str; 3] = ["windlass-expiration", "windlass-user-id", "windlass-cluster-id"];
+    pub(crate) const WITHHELD: [&str; 3] = [Self::EXPIRATION, "windlass-user-id", "windlass-cluster-id"];
 
     /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {

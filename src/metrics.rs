@@ -64,11 +64,12 @@ pub const WAIT_BUCKETS: &[f64] =
     &[0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0, 86_400.0];
 
 /// The causes that consumers set by themselves. Others are labelled `other`.
-const CAUSES: [&str; 9] = [
+const CAUSES: [&str; 10] = [
     "terminal",
     "validation",
     "unknown_kind",
     "retry_exhausted",
+    "expired",
     "would_expire",
     "too_many_deliveries",
     "timeout",

@@ -10,6 +10,7 @@ mod dead_letter;
 mod destination;
 mod drop_guard;
 mod drops;
+pub(crate) mod expiry;
 #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
 mod foreign_failure;
 mod keeper;

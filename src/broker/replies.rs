@@ -41,8 +41,8 @@ impl Broker {
     /// Thousands of calls can wait at once. Each has a new [correlation id](Message::correlation_id), and a late or
     /// repeated reply is dropped. A correlation id of your own moves to the header `x-correlation-id`.
     ///
-    /// The timeout covers the whole call. It does not remove the request from its queue, but an
-    /// [expiration](Message::with_expiration) does. Cancel safe.
+    /// The timeout covers the whole call. It does not withdraw the request, so give that an
+    /// [expiration](Message::with_expiration), after which no worker starts it. Cancel safe.
     ///
     /// # Errors
     ///

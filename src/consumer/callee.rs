@@ -69,7 +69,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
             let (mut payloads, mut valid) =
                 (Vec::with_capacity(decoded.len()), Vec::with_capacity(decoded.len()));
             for (place, (payload, context)) in decoded.into_iter().zip(contexts.drain(..)).enumerate() {
-                match payload {
+                // It has also waited for the other payloads.
+                match self.1.unless_expired(payload, &context) {
                     Ok(payload) => {
                         payloads.push(payload);
                         valid.push(context);

@@ -260,6 +260,7 @@ impl Control {
         }
         let policy = Policy {
             retries,
+            queue: &self.queue,
             broker: self.capabilities,
             poison_ids: &self.poison_ids,
             is_ready: self.is_ready(),

@@ -13,7 +13,7 @@ use crate::handler::{Outcome, Record};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{self, Losses, Suspicion};
-use crate::source::{Delivery, Nack, Settlement, key_facts};
+use crate::source::{Delivery, Nack, Settlement, expiry, key_facts};
 use crate::warnings::limited_warn;
 
 /// From this attempt on, a message of a batch runs alone.
@@ -146,6 +146,10 @@ fn settlement_without_call(
         && !(must_wait && awaits_healthy_call(control, in_flight, state, now))
     {
         return Some(poison.into());
+    }
+    // The call for an earlier delivery may still succeed.
+    if !must_wait && expiry::has_expired(message, &control.queue, &*control.clock) {
+        return Some(expiry::dead_letter().into());
     }
     in_flight.call.must_wait = must_wait;
     must_wait.then(|| Nack::requeue_now("still_running").into())

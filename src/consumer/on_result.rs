@@ -5,7 +5,7 @@ use std::any::Any;
 use crate::error::Chain;
 use crate::handler::{Direction, HandlerError};
 use crate::message::Message;
-use crate::source::{Cause, Nack, Settlement};
+use crate::source::{Cause, Nack, Settlement, expiry};
 
 /// The value of a successful call. For `()`, the box allocates nothing.
 pub(super) type Output = Box<dyn Any + Send>;
@@ -40,6 +40,7 @@ pub(super) fn erase<O: 'static>(
 /// | `Validation` of the input, or an invalid payload | dead-letter | `validation:input` |
 /// | `Validation` of the output | dead-letter | `validation:output` |
 /// | `RetryExhausted` | dead-letter | `retry_exhausted:<N>` |
+/// | `Expired` | dead-letter | `expired` |
 /// | `Later` | requeue after its delay | `later` |
 /// | `UnknownKind` | requeue after its `retry_after`, or else dead-letter | `unknown_kind` |
 /// | `CircuitOpen` | requeue after its `retry_after` | `circuit_open` |
@@ -97,5 +98,6 @@ pub(super) fn default_nack(error: &HandlerError) -> Nack {
         HandlerError::BackpressureReject => Nack::requeue_now("queue_full"),
         HandlerError::Dropped => Nack::requeue_now("dropped"),
         HandlerError::NotRunning => Nack::requeue_now("shutting_down"),
+        HandlerError::Expired => expiry::dead_letter(),
     }
 }

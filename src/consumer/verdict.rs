@@ -10,7 +10,7 @@ use crate::error::Chain;
 use crate::handler::{CircuitState, HandlerError, Outcome};
 use crate::message::Message;
 use crate::source::crashes::PoisonIds;
-use crate::source::{Capabilities, Cause, Nack, Settlement, within_retention};
+use crate::source::{Capabilities, Cause, Nack, Settlement, expiry, within_retention};
 
 /// The outcome of a message, and the settlement that follows from it.
 pub(super) struct Verdict {
@@ -31,6 +31,7 @@ pub(super) struct CallFailure {
 pub(super) struct Policy<'a> {
     /// `None` for the `nack` of a loop, which times and limits its retries by itself.
     pub(super) retries: Option<&'a RetryPolicy>,
+    pub(super) queue: &'a str,
     pub(super) broker: Capabilities,
     pub(super) poison_ids: &'a PoisonIds,
     pub(super) is_ready: bool,
@@ -49,7 +50,7 @@ pub(super) struct Policy<'a> {
 ///
 /// 1. While the service is known to be away, a failure uses no attempt, unless the program has decided on it.
 /// 2. The retry policy gives a retry its delay, or dead-letters the message after its last attempt.
-/// 3. A message that an operator has named, or that the broker would delete before it is due, is dead-lettered.
+/// 3. A message that an operator has named, or that would expire or be deleted before it is due, is dead-lettered.
 pub(super) fn decide(
     outcome: Outcome,
     chosen: Settlement,
@@ -65,7 +66,9 @@ pub(super) fn decide(
             .and_then(|error| wait_for_service(error, &chosen, message, retries, policy))
             .unwrap_or_else(|| retries.apply(chosen, message, policy.jitter_of, policy.broker)),
     };
-    let nack = within_retention(policy.poison_ids.end_if_named(nack, message), message, policy.now);
+    let nack = policy.poison_ids.end_if_named(nack, message);
+    let nack = expiry::before_deadline(nack, message, policy.queue, policy.now);
+    let nack = within_retention(nack, message, policy.now);
     let nack = match (nack, policy.kind) {
         (Nack::DeadLetter { cause }, Some(kind)) => Nack::dead_letter(cause.with_kind(kind)),
         (nack, _) => nack,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::delivery::StreamDelivery;
 use crate::consumer::RetryPolicy;
-use crate::consumer::feed::{Buffer, Feed};
+use crate::consumer::feed::{Buffer, Feed, Started};
 use crate::error::Result;
-use crate::handler::Decoder;
 use crate::handler::unknown_kinds::Sighting;
+use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
 use crate::source::{MessageSource, ReceiveGuard, adapt_for_stream};
 
@@ -36,7 +36,7 @@ impl Receiver {
                     Ok(()) => decoder.decode(started.message()).await,
                     Err(unknown) => Err(unknown),
                 };
-                match decoded {
+                match decoded.and_then(|payload| self.check_expiry(decoder, &started).map(|()| payload)) {
                     Ok(payload) => {
                         return Ok((payload, StreamDelivery::new(started, Arc::clone(&self.feed))));
                     }
@@ -51,6 +51,11 @@ impl Receiver {
                 source.clock().sleep(PAUSE).await;
             }
         }
+    }
+
+    /// Returns an error if the message has expired while it was decoded.
+    fn check_expiry<T: 'static>(&self, decoder: &Decoder<T>, started: &Started) -> Result<(), HandlerError> {
+        if decoder.may_wait() && self.feed.has_expired(started) { Err(HandlerError::Expired) } else { Ok(()) }
     }
 
     fn sighting(&self) -> Sighting<'_> {

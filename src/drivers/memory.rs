@@ -239,7 +239,8 @@ impl MemoryQueue {
     /// Adds a message, even if [`fail_next`](Self::fail_next) makes publishing fail.
     pub fn publish(&self, message: impl Into<Message>) {
         let now = self.shared.clock.now();
-        self.change(|queue| queue.publish(&message.into(), now));
+        let message = message.into().with_own_deadline(|| self.shared.clock.wall());
+        self.change(|queue| queue.publish(&message, now));
     }
 
     /// Sets the time after which unsettled messages are delivered again. By default, only a lost connection does that,

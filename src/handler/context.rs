@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
+use super::error::HandlerError;
 use super::event::Record;
 use super::routes::Found;
 use super::unknown_kinds::Sighting;
@@ -11,6 +12,7 @@ use crate::broker::Broker;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::source::expiry::has_expired;
 
 /// The message behind a payload, and a token that is cancelled when the handler must stop.
 #[derive(Clone)]
@@ -137,6 +139,12 @@ impl Context {
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(crate) fn note_own_ack(&self) {
         self.origin.is_ack_left_to_handler.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Returns an error if the message has expired. For each step that can wait between the start of a call and its handler.
+    pub(crate) fn check_expiry(&self) -> Result<(), HandlerError> {
+        let Origin { queue, clock, .. } = &*self.origin;
+        if has_expired(&self.message, queue, &**clock) { Err(HandlerError::Expired) } else { Ok(()) }
     }
 
     /// Records that the handler may skip this message as a duplicate.

@@ -77,7 +77,24 @@ impl<T: 'static> Decoder<T> {
     /// Returns the payload for a consumer, after a [check of the kind](Self::check_kind).
     pub(crate) async fn decode_for(&self, context: &Context) -> Result<T, HandlerError> {
         self.check_kind(context.message(), || context.sighting())?;
-        self.decode(context.message()).await
+        self.unless_expired(self.decode(context.message()).await, context)
+    }
+
+    /// Returns true if decoding can take any time, as with a schema registry.
+    pub(crate) fn may_wait(&self) -> bool {
+        matches!(self, Self::Waiting(..))
+    }
+
+    /// Returns a decoded payload, unless its message has expired in the meantime.
+    pub(crate) fn unless_expired(
+        &self,
+        decoded: Result<T, HandlerError>,
+        context: &Context,
+    ) -> Result<T, HandlerError> {
+        if self.may_wait() && decoded.is_ok() {
+            context.check_expiry()?;
+        }
+        decoded
     }
 
     /// Returns the payload. A panic of the codec is an error, too.

@@ -65,6 +65,9 @@ pub enum HandlerError {
     BackpressureReject,
     /// The handler was not called, because a newer call took its place in the line.
     Dropped,
+    /// The handler was not called, because its message [expired](crate::Message::with_expiration) while it waited for
+    /// its codec or for a [policy](super::WithPolicies).
+    Expired,
     /// The handler could not finish, because the consumer, its broker or a tower buffer was closed.
     NotRunning,
     /// The handler has asked to be called again after a delay.
@@ -223,6 +226,7 @@ impl HandlerError {
             Self::CircuitOpen { .. } => "circuit_open",
             Self::BackpressureReject => "backpressure_reject",
             Self::Dropped => "dropped",
+            Self::Expired => "expired",
             Self::NotRunning => "not_running",
             Self::Later { .. } => "later",
             Self::UnknownKind { .. } => "unknown_kind",
@@ -237,7 +241,7 @@ impl HandlerError {
     /// | `Terminal` | 422 |
     /// | `Later` | 429 |
     /// | `Failed`, `Panicked`, `Validation` of the output | 500 |
-    /// | `Timeout` | 504 |
+    /// | `Timeout`, `Expired` | 504 |
     /// | `CircuitOpen`, `BackpressureReject`, `Dropped`, `NotRunning` | 503 |
     /// | `RetryExhausted` | the status of the last error |
     pub fn http_status(&self) -> u16 {
@@ -246,7 +250,7 @@ impl HandlerError {
             Self::Terminal(_) => 422,
             Self::Later { .. } => 429,
             Self::Failed(_) | Self::Panicked { .. } | Self::Validation { .. } => 500,
-            Self::Timeout { .. } => 504,
+            Self::Timeout { .. } | Self::Expired => 504,
             Self::CircuitOpen { .. } | Self::BackpressureReject | Self::Dropped | Self::NotRunning => 503,
             Self::RetryExhausted { last, .. } => last.downcast_ref::<Self>().map_or(500, Self::http_status),
         }
@@ -273,6 +277,7 @@ impl HandlerError {
             | Self::CircuitOpen { .. }
             | Self::BackpressureReject
             | Self::Dropped
+            | Self::Expired
             | Self::NotRunning
             | Self::UnknownKind { .. } => None,
         }
@@ -353,6 +358,7 @@ impl fmt::Display for HandlerError {
                 "the handler was not called, because too many calls were waiting and `drop_oldest` dropped \
                  this one",
             ),
+            Self::Expired => f.write_str("the handler was not called, because its message has expired"),
             Self::NotRunning => f.write_str(
                 "the handler did not finish, because the consumer, its broker or a tower `Buffer` was \
                  closed",

@@ -170,6 +170,7 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     }
 
     async fn attempt(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
+        context.check_expiry()?;
         let (is_retry, clock) = (context.attempt() > 1, &**context.clock());
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(is_retry, clock)).transpose()?;
         let context = if self.timeout.is_some() { &context.child() } else { context };

@@ -13,8 +13,8 @@ use super::Message;
 /// The number of messages that are remembered.
 const CAPACITY: usize = 100_000;
 
-/// The headers that RabbitMQ changes with each delivery.
-const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
+/// The headers that can change with each delivery from RabbitMQ.
+const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
 
 impl Message {
     /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.
@@ -57,8 +57,7 @@ impl Message {
     }
 
     fn hash_headers(&self, hasher: &mut DefaultHasher) {
-        let headers =
-            Vec::from_iter(self.headers().iter().filter(|(name, _)| !DELIVERY_COUNTS.contains(name)));
+        let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !OF_DELIVERY.contains(name)));
         format!("{headers:?} {:?} {:?}", self.correlation_id(), self.route()).hash(hasher);
     }
 }
@@ -162,7 +161,7 @@ mod tests {
     fn a_message_without_an_id_is_recognized_by_its_content_if_it_is_redelivered() {
         let delivery = |tenant: i32, returns: i64| {
             let message = Message::without_id("{}".into(), returns > 0).with_header("tenant", tenant);
-            message.with_header("x-acquired-count", returns)
+            message.with_header("x-acquired-count", returns).with_header(Message::EXPIRES_AT, 2_000 + returns)
         };
         let mut recent = RecentMessages::<bool>::default();
         recent.update(&delivery(7, 0), |is_known| *is_known = true);

@@ -119,7 +119,11 @@ pub(super) fn fingerprint(message: &Message) -> u64 {
     }
     let is_from_broker =
         |name: &str| name.starts_with("x-") && (name.contains("-death") || name.ends_with("-count"));
-    let is_added = |name: &str| DeadLetter::HEADERS.contains(&name) || Message::WITHHELD.contains(&name);
+    let is_added = |name: &str| {
+        DeadLetter::HEADERS.contains(&name)
+            || Message::WITHHELD.contains(&name)
+            || name == Message::EXPIRES_AT
+    };
     for (name, value) in message.headers().iter() {
         if let Some(text) = scalar_text(value).filter(|_| !is_added(name) && !is_from_broker(name)) {
             (name, text).hash(&mut hasher);

@@ -83,7 +83,8 @@ impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Decoding<T, H> {
                 Some(envelope) => envelope.open(context.message()).map_err(HandlerError::invalid_input)?,
                 None => None,
             };
-            let payload = self.decoder.decode(data.as_deref().unwrap_or(context.message())).await?;
+            let decoded = self.decoder.decode(data.as_deref().unwrap_or(context.message())).await;
+            let payload = self.decoder.unless_expired(decoded, &context)?;
             context.set_handled(true);
             self.handler.handle_owned(payload, context).await
         })

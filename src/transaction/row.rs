@@ -48,7 +48,7 @@ impl Row {
                 "a database cannot store `JobOptions`; remove them, and set a `retry_policy` on the consumer";
             return Err(Error::new(ErrorKind::Unsupported, OPERATION).with_message(text));
         }
-        let message = message.as_sent().traced();
+        let message = message.as_sent().without_deadline().traced();
         Ok(Self { queue: queue.to_owned(), properties: write(&message)?, message })
     }
 

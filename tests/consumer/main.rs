@@ -16,6 +16,7 @@ mod determinism;
 mod errors;
 mod events;
 mod exits;
+mod expiry;
 mod exporters;
 mod first_program;
 mod forward;

@@ -15,8 +15,8 @@ use crate::consumer::settings::Settings;
 use crate::error::Caught;
 use crate::message::Message;
 use crate::source::{
-    Background, Drops, MessageSource, Nack, Reader, Settlement, innermost, key_facts, last_step, settle,
-    tell_engine,
+    Background, Drops, MessageSource, Nack, Reader, Settlement, expiry, innermost, key_facts, last_step,
+    settle, tell_engine,
 };
 
 const LOG: &str = "windlass::deliveries";
@@ -93,6 +93,10 @@ impl Feed {
                  now, their messages may be redelivered and handled again"
             );
         }
+    }
+
+    pub(crate) fn has_expired(&self, started: &Started) -> bool {
+        expiry::has_expired(started.message(), &self.control.queue, &*self.control.clock)
     }
 
     pub(crate) fn extend(&self, started: &Started) -> Caught {

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::connection::{LOG, Server};
 use super::description::Description;
 use super::management::{Access, Management};
-use super::{names, retention};
+use super::names;
 use crate::broker::View;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq_rules::declaration::{
@@ -66,7 +66,7 @@ impl Checks {
     /// Warns once if the broker may delete a retry at an unknown time, so that no consumer can dead-letter it first.
     pub(super) fn warn_if_retry_expires(&self, queue: &str, retry: &Message) {
         if retry.deleted_at().is_none()
-            && retention::ttl(retry, self.queue_ttl()).is_some()
+            && self.queue_ttl().is_some()
             && self.read(|found| found.dead_letter_target(queue).is_none()) == Some(true)
             && !self.has_warned_of_expiry.swap(true, Ordering::Relaxed)
         {

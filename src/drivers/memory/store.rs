@@ -127,7 +127,7 @@ struct Stored {
     position: u64,
     ready_at: Instant,
     published_at: Instant,
-    /// Replaces the expiration of `message`, so that its retries and dead letters have none.
+    /// Replaces the expiration of `message`. As on RabbitMQ, its retries and dead letters only have the deadline.
     expires_at: Option<Instant>,
     message: Message,
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::ReadFrom;
-use super::properties::{take_placement, withhold_expiration};
+use super::properties::{set_deadline, take_placement, withhold_expiration};
 use super::wait::{destination_of, is_on_a_way, rest_of_delay, take_directions};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::facts::amqp::cause_of_death;
@@ -120,6 +120,8 @@ pub(crate) fn add_history(
     }
     if from.has_dead_letters || destination_of(from.queue).is_some() {
         withhold_expiration(&mut properties, &mut headers);
+    } else {
+        set_deadline(&properties, &mut headers, &SystemClock);
     }
     take_placement(&mut properties, &mut headers);
     properties.for_copies.has_exceeded_limit = deaths.iter().any(|death| death.reason == "delivery_limit");

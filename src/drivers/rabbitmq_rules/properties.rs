@@ -7,7 +7,7 @@ use super::priority::{priority_header, take_priority};
 use crate::broker::Copying;
 use crate::clock::{Clock, SystemClock};
 use crate::message::amqp::Properties;
-use crate::message::{HeaderValue, Headers, Message};
+use crate::message::{HeaderValue, Headers, Message, limit_deadline, withheld_expiration};
 use crate::source::DeadLetter;
 
 /// The header with the [mark](crate::message::overtaking::Mark) of a command.
@@ -34,9 +34,24 @@ pub(super) fn take_placement(properties: &mut Properties, headers: &mut Headers)
 /// Moves the expiration of a dead letter or a delayed message into its header. After a redrive or a move, that timer would
 /// delete the only copy.
 pub(super) fn withhold_expiration(properties: &mut Properties, headers: &mut Headers) {
-    let [name, ..] = Message::WITHHELD;
     if let Some(expiration) = properties.for_copies.expiration.take() {
-        headers.insert(name, expiration);
+        headers.insert(Message::EXPIRATION, expiration);
+    }
+}
+
+/// Gives a message that has just arrived from its queue the [deadline](Message::expires_at) that holds there.
+///
+/// It is at most the expiration from now. That covers producers that store no deadline, and those whose clock is ahead.
+///
+/// A deadline without an expiration belongs to another message or queue: other frameworks copy all headers to their own
+/// messages, and the broker removes the expiration when it dead-letters a message, as at the end of a producer's timer.
+pub(super) fn set_deadline(properties: &Properties, headers: &mut Headers, clock: &impl Clock) {
+    let running = properties.for_copies.expiration.as_ref().and_then(|millis| millis.parse().ok());
+    match running.map(Duration::from_millis).or_else(|| withheld_expiration(headers)) {
+        // The broker has found a waiting consumer, which is all that this asks for.
+        Some(Duration::ZERO) if running.is_some() => {}
+        Some(expiration) => limit_deadline(headers, clock.wall(), expiration),
+        None => drop(headers.remove(Message::EXPIRES_AT)),
     }
 }
 
@@ -73,11 +88,39 @@ pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const ROUTE: &str = "redriven, moved or imported messages become persistent and lose their `CC` header; their \
          original exchange, routing key, `user_id` and `cluster_id` are saved in `windlass-*` headers; usually, \
          no action is needed";
-    const EXPIRATION: &str = "redriven or imported messages lose their per-message TTL, so only the queue's \
-         `message-ttl` applies to them; the original `expiration` is kept in the `windlass-expiration` header";
+    const EXPIRATION: &str = "redriven or imported messages have their `expiration` in the header \
+         `windlass-expiration`, so only windlass consumers let them expire; usually, no action is needed";
     match command {
         Copying::Move => vec![ROUTE],
         Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],
         Copying::Export => Vec::new(),
+    }
+}
+
+#[test]
+fn a_deadline_holds_beside_an_expiration_and_for_no_longer_than_that() {
+    let clock = crate::clock::ControlledClock::new();
+    let now = i64::try_from(clock.wall().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
+    for (property, header, stored, expected) in [
+        (None, None, None, None),
+        (Some("2000"), None, Some(500), Some(500)),
+        (None, Some("2000"), Some(-500), Some(-500)),
+        (Some("2000"), None, None, Some(2_000)),
+        (None, Some("2000"), None, Some(2_000)),
+        // The publisher's clock is ahead.
+        (Some("2000"), None, Some(60_000), Some(2_000)),
+        (None, None, Some(-500), None),
+        (None, Some("soon"), Some(-500), None),
+        (Some("0"), None, None, None),
+        (None, Some("0"), None, Some(0)),
+        (None, Some("18446744073709551615"), None, Some(i64::MAX - now)),
+    ] {
+        let mut properties = Properties::default();
+        properties.for_copies.expiration = property.map(Into::into);
+        let mut headers = Headers::from_iter(stored.map(|left: i64| (Message::EXPIRES_AT, now + left)));
+        header.into_iter().for_each(|millis| drop(headers.insert(Message::EXPIRATION, millis)));
+        set_deadline(&properties, &mut headers, &clock);
+        let left = headers.get(Message::EXPIRES_AT).and_then(HeaderValue::as_i64).map(|end| end - now);
+        assert_eq!(left, expected, "{property:?}, {header:?}, {stored:?}");
     }
 }

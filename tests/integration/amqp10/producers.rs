@@ -251,8 +251,8 @@ async fn a_message_that_copies_the_history_of_a_dead_letter_has_its_own_key() {
 #[tokio::test]
 async fn a_retry_that_can_expire_at_an_unknown_time_gets_one_warning() {
     let (foreign, broker) = Foreign::connect().await;
-    foreign.quorum("orders", &[]).await;
-    foreign.publish_to("", "orders", BasicProperties::default().with_expiration("600000".into())).await;
+    foreign.quorum("orders", &[("x-message-ttl", 600_000.into())]).await;
+    foreign.publish_to("", "orders", BasicProperties::default()).await;
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
     let source = broker.source("orders").await.unwrap();
@@ -272,7 +272,7 @@ async fn a_retry_that_would_expire_before_it_is_due_is_dead_lettered() {
     broker.publish("shared", "{}").await.unwrap();
     let (policy, logs) = (RetryPolicy::delays([Duration::from_millis(1), 10 * MINUTE]), Logs::default());
     let _guard = log_to(logs.clone());
-    for queue in ["own", "shared"] {
+    for (queue, code) in [("own", "expired"), ("shared", "would_expire")] {
         let mut deliveries = broker.source(queue).await.unwrap().deliveries();
         for _ in 0..2 {
             let delivery = bounded("a message arrives", deliveries.try_next()).await.unwrap().unwrap();
@@ -282,7 +282,7 @@ async fn a_retry_that_would_expire_before_it_is_due_is_dead_lettered() {
         let letter =
             until_some("a dead letter is listed", async || letters.list().await.unwrap().pop()).await;
         let DeadLetter { cause, attempts, .. } = DeadLetter::of(&letter).unwrap();
-        assert_eq!((cause.code(), attempts), ("would_expire", 2), "{queue}");
+        assert_eq!((cause.code(), attempts), (code, 2), "{queue}");
     }
     assert_eq!(logs.count("may drop a message whose TTL"), 0, "{}", logs.text());
 }
