@@ -29,7 +29,8 @@
 //! # Selecting
 //!
 //! All commands use the same filter, and search the whole queue. A dead letter must meet each type of condition, with
-//! any of its values. A redrive also keeps the messages that name another queue or none.
+//! any of its values. A redrive also keeps the messages that name another queue or none, and those that have
+//! [expired](DeadLetters::include_expired).
 //!
 //! A purge or an [edit](DeadLetters::edit) needs a filter, or a call of [`all`](DeadLetters::all).
 //!
@@ -125,6 +126,7 @@ pub struct DeadLetters {
     sample: Option<usize>,
     is_newest_first: bool,
     includes_unknown_origin: bool,
+    includes_expired: bool,
     edit: Option<Edit>,
     rate: Option<u32>,
     stop: Shared<BoxFuture<'static, ()>>,
@@ -145,6 +147,7 @@ impl DeadLetters {
             sample: None,
             is_newest_first: false,
             includes_unknown_origin: false,
+            includes_expired: false,
             edit: None,
             rate: None,
             stop: pending().boxed().shared(),
@@ -279,6 +282,15 @@ impl DeadLetters {
         Self { includes_unknown_origin: true, ..self }
     }
 
+    /// Lets a redrive also send the dead letters that have [expired](crate::Message::with_expiration). Their copies no
+    /// longer expire. Selecting the [cause](Self::cause) `expired` does the same for the dead letters with that cause.
+    ///
+    /// A dead letter has expired if it has that cause, or if its [deadline](crate::Message::expires_at) has passed. Any
+    /// other one keeps its deadline.
+    pub fn include_expired(self) -> Self {
+        Self { includes_expired: true, ..self }
+    }
+
     /// Sets changes that a redrive applies to each selected dead letter. The copy keeps its id.
     pub fn edit(self, edit: Edit) -> Self {
         Self { edit: Some(edit), ..self }
@@ -326,7 +338,8 @@ impl DeadLetters {
     /// The copies keep the order in which the dead letters are delivered. Logs the [caveats](Plan::caveats) first.
     ///
     /// Keeps dead letters that come from another queue, or name none and are not selected by their [id](Self::id) or by
-    /// [`include_unknown_origin`](Self::include_unknown_origin). [`Summary::foreign`] counts them.
+    /// [`include_unknown_origin`](Self::include_unknown_origin). [`Summary::foreign`] counts them. Also keeps those that have
+    /// expired, unless you [include](Self::include_expired) them. [`Summary::expired`] counts those.
     ///
     /// # Errors
     ///
@@ -388,6 +401,7 @@ impl DeadLetters {
             queue: &self.queue,
             may_be_shared: location.may_be_shared,
             includes_unknown_origin: self.includes_unknown_origin,
+            includes_expired: self.includes_expired,
             action,
             now,
         }
@@ -415,6 +429,9 @@ pub struct Summary {
     pub done: u64,
     /// Dead letters that stay, because they do not match the filter.
     pub kept: u64,
+    /// Dead letters that match the filter of a redrive, but stay, because they have expired. To send them, call
+    /// [`DeadLetters::include_expired`].
+    pub expired: u64,
     /// Dead letters that stay, because they come from another queue, or have no readable reason.
     pub foreign: u64,
     /// The [`foreign`](Self::foreign) dead letters that match the filter, and that no other queue is known to take. The
@@ -439,8 +456,8 @@ impl Summary {
         self.counted.with_value(self.total.saturating_sub(self.seen()))
     }
 
-    /// Returns the number of dead letters that are done, kept or foreign.
+    /// Returns the number of dead letters that are done, kept, expired or foreign.
     pub fn seen(&self) -> u64 {
-        self.done + self.kept + self.foreign
+        self.done + self.kept + self.expired + self.foreign
     }
 }

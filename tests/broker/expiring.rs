@@ -6,6 +6,7 @@ use windlass::Message;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::dead_letters::DeadLetters;
 use windlass::memory::MemoryBroker;
+use windlass::outbox::Outbox;
 use windlass::source::{DeadLetter, Nack};
 
 use crate::support::receive;
@@ -48,7 +49,8 @@ async fn a_queue_from_create_queue_dead_letters_an_expired_message() {
     let record = DeadLetter::of(&letters.list().await.unwrap()[0]).unwrap();
     assert_eq!((record.cause.code(), &*record.queue), ("expired", "quotes"));
     assert_eq!(clock.wall().duration_since(record.at).unwrap().as_secs() / 60, 9);
-    assert_eq!(letters.redrive().await.unwrap().done, 1);
+    assert_eq!(letters.redrive().await.unwrap().expired, 1);
+    assert_eq!(letters.include_expired().redrive().await.unwrap().done, 1);
     clock.advance(10 * MINUTE).await;
     assert_eq!(broker.stats("quotes").await.unwrap().ready, 1);
 }
@@ -77,7 +79,7 @@ async fn an_expired_message_behind_another_is_skipped_and_frees_its_key() {
 }
 
 #[tokio::test]
-async fn a_requeued_message_keeps_its_deadline_but_copies_do_not_expire() {
+async fn the_broker_removes_a_requeued_message_but_no_retry_or_dead_letter() {
     for (nack, ready, dead_letters) in
         [(Nack::requeue_now("test"), 0, 0), (Nack::retry("test"), 1, 0), (Nack::dead_letter("test"), 0, 1)]
     {
@@ -92,5 +94,51 @@ async fn a_requeued_message_keeps_its_deadline_but_copies_do_not_expire() {
         clock.advance(MINUTE).await;
         assert_eq!(quotes.stats().ready, ready);
         assert_eq!(quotes.dead_letters().len(), dead_letters);
+    }
+}
+
+#[tokio::test]
+async fn a_received_message_has_a_deadline_which_a_new_publish_does_not_inherit() {
+    let clock = ControlledClock::new();
+    let memory = MemoryBroker::with_clock(clock.clone());
+    let (broker, source) = (memory.broker(), memory.queue("quotes").source());
+    broker.publish("quotes", expiring()).await.unwrap();
+    let received = receive(&source).await.message;
+    assert_eq!(received.expires_at(), Some(clock.wall() + MINUTE));
+
+    broker.publish("quotes", received.clone()).await.unwrap();
+    assert_eq!(receive(&source).await.message.expires_at(), None);
+    broker.publish("quotes", received.clone().with_expiration(2 * MINUTE)).await.unwrap();
+    assert_eq!(receive(&source).await.message.expires_at(), Some(clock.wall() + 2 * MINUTE));
+    assert!(!Outbox::new("outbox").row("quotes", received).unwrap().properties().contains("expires"));
+}
+
+#[tokio::test]
+async fn a_redrive_counts_expired_dead_letters_and_sends_them_only_on_request() {
+    let clock = ControlledClock::new();
+    let memory = MemoryBroker::with_clock(clock.clone());
+    let (quotes, deadline) = (memory.queue("quotes"), clock.wall() + 3 * MINUTE);
+    let source = quotes.source();
+    for (id, minutes, cause) in [("late", 1, "terminal"), ("fresh", 3, "terminal"), ("early", 3, "expired")] {
+        quotes.publish(Message::new("").with_id(id).with_expiration(minutes * MINUTE));
+        source.nack(receive(&source).await.receipt, Nack::dead_letter(cause)).await.unwrap();
+    }
+    clock.advance(2 * MINUTE).await;
+    let letters = DeadLetters::new(&memory.broker(), "quotes");
+    let planned = letters.plan_redrive().await.unwrap().breakdown().summary;
+    assert_eq!((planned.done, planned.expired), (1, 2));
+    let caveats = letters.clone().include_expired().plan_redrive().await.unwrap().caveats();
+    assert!(caveats.iter().any(|caveat| caveat.starts_with("2 of the selected")), "{caveats:?}");
+    assert_eq!(letters.clone().all().plan_purge().await.unwrap().breakdown().summary.done, 3);
+
+    for (letters, counts, id, deadline) in [
+        (letters.clone(), (1, 2, 0), "fresh", Some(deadline)),
+        (letters.clone().cause("expired"), (1, 0, 1), "early", None),
+        (letters.clone().include_expired(), (1, 0, 0), "late", None),
+    ] {
+        let summary = letters.redrive().await.unwrap();
+        assert_eq!(((summary.done, summary.expired, summary.kept), summary.ended_early), (counts, false));
+        let copy = receive(&source).await.message;
+        assert_eq!((copy.id(), copy.expires_at()), (id, deadline));
     }
 }

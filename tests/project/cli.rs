@@ -151,7 +151,7 @@ async fn redrive_reports_what_it_did() {
     assert_eq!(text, "1 of 3 dead letters redriven\n2 kept, because they do not match");
     assert!(complete);
     let summary = run_json(&memory, "dlq redrive orders --cause terminal -n 1 --rate 1000").await;
-    assert_eq!(summary, json!({ "total": 2, "redriven": 1, "kept": 0, "foreign": 0 }));
+    assert_eq!(summary, json!({ "total": 2, "redriven": 1, "kept": 0, "expired": 0, "foreign": 0 }));
     assert_eq!((orders.messages().len(), orders.dead_letters().len()), (3, 1));
 }
 

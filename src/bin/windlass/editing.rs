@@ -99,6 +99,9 @@ async fn redrive(
     stop: &CancellationToken,
 ) -> Result<Output> {
     let (plan, id) = (letters.plan_redrive().await?, views::id(message));
+    if plan.breakdown().summary.expired > 0 {
+        return Err(invalid("the dead letter has expired; to redrive it anyway, pass `--include-expired`"));
+    }
     if plan.breakdown().summary.done == 0 {
         return Err(invalid(
             "the dead letter no longer exists, or belongs to another queue; check it with `dlq peek`",

@@ -31,6 +31,10 @@ pub(crate) async fn run(
     if matches!(command, Dlq::Redrive { include_unknown_origin: true, .. }) {
         letters = letters.include_unknown_origin();
     }
+    if matches!(command, Dlq::Redrive { include_expired: true, .. } | Dlq::Edit { include_expired: true, .. })
+    {
+        letters = letters.include_expired();
+    }
     // The command line has demanded `--all` or a filter, which can also be a limit. An edit demands a single match.
     letters = letters.all();
     // The bar would mix with the lines of an export.
@@ -211,13 +215,21 @@ fn left_behind(Summary { left_behind: count, .. }: &Summary, done: &str) -> Opti
 }
 
 fn to_json(summary: &Summary, done: &str) -> Value {
-    json!({ "total": summary.total, done: summary.done, "kept": summary.kept, "foreign": summary.foreign })
+    let mut json = json!({ "total": summary.total, done: summary.done, "kept": summary.kept, "foreign": summary.foreign });
+    if done == "redriven" {
+        json["expired"] = summary.expired.into();
+    }
+    json
 }
 
 fn describe(summary: &Summary, done: &str) -> String {
     let mut text = format!("{} {done}", views::share(summary));
     for (count, reason) in [
         (summary.kept, "kept, because they do not match"),
+        (
+            summary.expired,
+            "kept, because they have expired; to redrive them anyway, pass `--include-expired`",
+        ),
         (summary.foreign, "kept, because they come from another queue or their origin is unknown"),
     ] {
         if count > 0 {

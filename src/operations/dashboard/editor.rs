@@ -77,7 +77,8 @@ pub(super) async fn plan(
     let planned = async {
         let status = app.idle_status(&selection).await?;
         let (edit, preview) = fields.edit(&app.dead_letter(&selection).await?).map_err(fail)?;
-        let letters = selection.letters(&app.overview).limit(1).edit(edit);
+        // The question warns if the dead letter has expired.
+        let letters = selection.letters(&app.overview).limit(1).edit(edit).include_expired();
         app.jobs
             .plan_letters(Task::Edit, status, selection.clone(), letters, Some(preview))
             .await

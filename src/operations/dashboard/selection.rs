@@ -87,6 +87,8 @@ pub(super) struct Selection {
     pub(super) read_all: bool,
     /// True if the page of a message shows long texts in full.
     pub(super) whole: bool,
+    /// True if a redrive also sends expired dead letters. No link repeats it, so each redrive has to ask again.
+    pub(super) include_expired: bool,
 }
 
 /// A condition of a selection, as a page shows it.
@@ -251,6 +253,7 @@ impl Selection {
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
         let letters = names(&self.cause).into_iter().fold(letters, DeadLetters::cause);
+        let letters = if self.include_expired { letters.include_expired() } else { letters };
         match (age(&self.older_than).transpose(), age(&self.newer_than).transpose()) {
             (Ok(older), Ok(newer)) => letters
                 .older_than(older.unwrap_or(Duration::ZERO))

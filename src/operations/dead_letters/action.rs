@@ -4,6 +4,7 @@ use super::{DeadLetters, Location};
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 use crate::operations::failure::{Attempt, is_refusal};
+use crate::source::expiry::is_expired_letter;
 use crate::source::{DeadLetter, Delivery, MessageSource};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +70,13 @@ impl DeadLetters {
                 DeadLetter::TOPIC
             )));
         }
+        let now = self.broker.clock().wall();
+        // One that has expired during the run keeps its deadline, unless the program has asked for those.
+        let may_be_late = self.includes_expired || self.filter.asks_for_expired(&message);
+        let message = match may_be_late && is_expired_letter(&message, now) {
+            true => message.without_deadline(),
+            false => message.keeping_deadline(now),
+        };
         let headers = DeadLetter::remove_from(message.headers());
         let mut copy = message.with_headers(headers).into_copy();
         if let Some(edit) = &self.edit {

@@ -8,6 +8,7 @@ use crate::message::Message;
 use crate::operations::conditions::{Conditions, any_or_none};
 use crate::operations::scope::any_of;
 use crate::queue::origin_of;
+use crate::source::expiry::{EXPIRED, is_expired_letter};
 use crate::source::{Cause, DeadLetter};
 use crate::text::duration;
 
@@ -35,6 +36,12 @@ impl Filter {
             || !older_than.is_zero()
             || newer_than.is_some()
             || group.is_some()
+    }
+
+    /// Returns true if the filter names the cause `expired`, and the message has it.
+    pub(super) fn asks_for_expired(&self, message: &Message) -> bool {
+        self.causes.iter().any(|code| code == EXPIRED)
+            && DeadLetter::of(message).is_some_and(|letter| letter.cause.code() == EXPIRED)
     }
 
     pub(super) fn describe(&self) -> Vec<String> {
@@ -73,7 +80,7 @@ fn has_code(cause: &Cause, code: &str) -> bool {
         text.strip_prefix(code).is_some_and(|rest: &str| rest.is_empty() || rest.starts_with(':'))
     };
     let ends_retries =
-        ["retry_exhausted", "would_expire"].into_iter().any(|end| starts_with(cause.code(), end));
+        ["retry_exhausted", "would_expire", EXPIRED].into_iter().any(|end| starts_with(cause.code(), end));
     let last = cause.detail().filter(|_| ends_retries);
     starts_with(cause.code(), code) || last.is_some_and(|last| starts_with(last, code))
 }
@@ -85,6 +92,7 @@ pub(super) struct Selector<'a> {
     /// True if other queues may have their dead letters in the same place.
     pub(super) may_be_shared: bool,
     pub(super) includes_unknown_origin: bool,
+    pub(super) includes_expired: bool,
     /// `None` for a command that only looks.
     pub(super) action: Option<Action>,
     /// The time from which ages count. It is fixed, so that a long run selects the same as a short one.
@@ -96,6 +104,8 @@ pub(super) enum Verdict {
     Selected,
     /// The filter does not match.
     Kept,
+    /// The filter matches, but a redrive would have the message handled after its expiry.
+    Expired,
     /// The message cannot be redriven, because it names another queue or none.
     Foreign,
     /// The message may belong to another queue that shares the dead-letter queue.
@@ -124,8 +134,15 @@ impl Selector<'_> {
             (None, Some(_)) if self.may_be_shared && !is_adopted() => Verdict::Neighbour,
             (None, Some(Action::Redrive)) if !is_adopted() => Verdict::Foreign,
             (Some(false), Some(Action::Redrive)) => Verdict::Foreign,
-            _ if self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Selected,
-            _ => Verdict::Kept,
+            _ if !self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Kept,
+            (_, Some(Action::Redrive)) if self.is_too_late(message) => Verdict::Expired,
+            _ => Verdict::Selected,
         }
+    }
+
+    fn is_too_late(&self, message: &Message) -> bool {
+        !self.includes_expired
+            && is_expired_letter(message, self.now)
+            && !self.filter.asks_for_expired(message)
     }
 }

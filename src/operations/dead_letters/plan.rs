@@ -12,6 +12,7 @@ use crate::message::Message;
 use crate::operations::conditions::{fingerprint, time_of_death};
 use crate::operations::scope::Scope;
 use crate::precompiled::Precompiled;
+use crate::source::expiry::is_expired_letter;
 use crate::text::age;
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
@@ -68,11 +69,12 @@ impl DeadLetters {
             let (mut tally, mut found) = (Tally::default(), HashSet::new());
             let (edit, mut decompresses, mut edited) =
                 (self.edit.as_ref().filter(|_| action == Action::Redrive), false, Ok(()));
-            let mut of_priority = None;
+            let (mut of_priority, mut expired) = (None, 0_u64);
             let note = |message: Message, _| {
                 if action == Action::Redrive && of_priority.is_none() {
                     of_priority = self.broker.priority_caveat(&message);
                 }
+                expired += u64::from(action == Action::Redrive && is_expired_letter(&message, now));
                 tally.add(&message);
                 scope.note(&message, || {
                     let time = now.duration_since(time_of_death(&message)?).unwrap_or_default();
@@ -92,6 +94,11 @@ impl DeadLetters {
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
             let mut caveats = self.caveats(action).await;
             caveats.extend(of_priority);
+            caveats.extend((expired > 0).then(|| {
+                format!(
+                    "{expired} of the selected dead letters had expired, and will be handled all the same"
+                )
+            }));
             caveats.extend(decompresses.then(|| {
                 "the edited message will be redriven uncompressed, although \
                 the original was compressed"
@@ -139,7 +146,10 @@ impl Plan {
         Ok(if summary.done == planned.done {
             planned
         } else {
-            Summary { ended_early, left_behind: planned.left_behind, ..summary }
+            // The run takes all that the plan has not selected for kept.
+            let expired = planned.expired.min(summary.kept);
+            let kept = summary.kept - expired;
+            Summary { ended_early, kept, expired, left_behind: planned.left_behind, ..summary }
         })
     }
 }

@@ -53,7 +53,7 @@ impl DeadLetters {
             if summary.ended_early || summary.done == self.limit as u64 {
                 return Ok(summary);
             }
-            let concluded = self.conclude(location, stock, summary, summary.kept + summary.foreign).await;
+            let concluded = self.conclude(location, stock, summary, summary.seen() - summary.done).await;
             concluded
                 .map_err(|error| error.with_context(action.attempt().participle, summary.done.to_string()))
         })
@@ -133,6 +133,7 @@ impl DeadLetters {
                             }
                         }
                         Verdict::Kept => summary.kept += u64::from(pass.keep(delivery)),
+                        Verdict::Expired => summary.expired += u64::from(pass.keep(delivery)),
                         Verdict::Foreign => summary.foreign += u64::from(pass.keep(delivery)),
                         Verdict::Neighbour => summary.foreign += u64::from(pass.keep_neighbour(delivery)),
                     },

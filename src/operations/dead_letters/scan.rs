@@ -177,6 +177,7 @@ impl DeadLetters {
                     is_satisfied = visit(message, key).is_break() || summary.done == self.limit as u64;
                 }
                 Verdict::Kept => summary.kept += 1,
+                Verdict::Expired => summary.expired += 1,
                 Verdict::Foreign | Verdict::Neighbour => summary.foreign += 1,
             }
             summary.total = summary.total.max(summary.seen());

@@ -111,7 +111,7 @@ pub(crate) async fn reject_next(broker: &Broker, queue: &str, options: &SourceOp
 
 /// Waits for one dead letter, redrives it, and returns it as it was listed.
 pub(crate) async fn redrive_one(broker: &Broker, queue: &str, options: &SourceOptions) -> Message {
-    let letters = DeadLetters::new(broker, queue).options(options.clone());
+    let letters = DeadLetters::new(broker, queue).options(options.clone()).include_expired();
     let letter = until_some("a dead letter is listed", async || letters.list().await.unwrap().pop()).await;
     until("it is redriven", async || letters.redrive().await.unwrap().done == 1).await;
     letter

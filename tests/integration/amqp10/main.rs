@@ -12,6 +12,7 @@ mod dead_letters;
 mod events;
 mod exclusive;
 mod existing;
+mod expiry;
 mod faults;
 mod foreign;
 mod ledger;

@@ -14,6 +14,7 @@ mod dashboard;
 mod dumps;
 mod edits;
 mod effects_ledger;
+mod expired;
 mod habits;
 mod held;
 mod inbox;

@@ -35,7 +35,8 @@ async fn a_message_that_the_broker_dead_lettered_is_listed_and_redriven() {
     let letters = DeadLetters::new(&broker, "expiring").options(native());
     let letter = DeadLetter::of(&letters.list().await.unwrap()[0]).unwrap();
     assert_eq!((letter.cause.code(), &*letter.queue), ("expired", "expiring"));
-    assert_eq!(letters.redrive().await.unwrap().done, 1);
+    assert_eq!(letters.redrive().await.unwrap().expired, 1);
+    assert_eq!(letters.include_expired().redrive().await.unwrap().done, 1);
     let message = receive(&broker.source("expiring").await.unwrap()).await.message;
     assert_eq!((message.route(), DeadLetter::of(&message)), (Some(&Route::new("expiring-in", "paid")), None));
 }

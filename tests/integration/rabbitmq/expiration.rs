@@ -1,16 +1,19 @@
 //! Messages that expire.
 
+use std::future::ready;
 use std::time::Duration;
 
 use lapin::BasicProperties;
 use serde_json::json;
-use windlass::Message;
-use windlass::source::Nack;
+use windlass::clock::{Clock, SystemClock};
+use windlass::dead_letters::DeadLetters;
+use windlass::source::{DeadLetter, Nack};
 use windlass::transfer::Transfer;
+use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::foreign::Foreign;
 use crate::support::rabbit::Raw;
-use crate::support::{receive, until_some};
+use crate::support::{receive, until, until_some};
 use crate::{broker_with, until_ready};
 
 async fn next_expiration(raw: &Raw, queue: &str) -> Option<String> {
@@ -36,7 +39,7 @@ async fn the_broker_gets_whole_milliseconds_and_removes_an_expired_message() {
 }
 
 #[tokio::test]
-async fn retries_dead_letters_and_forwarded_copies_do_not_expire() {
+async fn the_broker_removes_no_retry_dead_letter_or_forwarded_copy() {
     let (node, broker) = broker_with("quotes").await;
     let raw = Raw::connect(&node.uri()).await;
     let source = broker.source("quotes").await.unwrap();
@@ -65,4 +68,26 @@ async fn a_message_that_is_moved_out_of_a_wait_queue_does_not_expire() {
     let transfer = Transfer::new(&broker, "hurried.wait.3600000", &broker, "hurried");
     assert_eq!(transfer.run().await.unwrap().moved, 1);
     assert_eq!(next_expiration(&wait.raw, "hurried").await, None);
+}
+
+#[tokio::test]
+async fn a_request_is_not_handled_after_its_caller_has_given_up() {
+    let (_, broker) = broker_with("late-squares").await;
+    let (timeout, start) = (Duration::from_secs(2), SystemClock.now());
+    let square = move |_: u64, _: Context| {
+        let is_down = SystemClock.now() - start < Duration::from_secs(4);
+        ready(if is_down { Err(HandlerError::failed("the database is down")) } else { Ok(()) })
+    };
+    let worker = QueueConsumer::new(broker.source("late-squares").await.unwrap(), square).start().unwrap();
+    let request = Message::json(&7).unwrap().with_expiration(timeout);
+    assert_eq!(
+        broker.request("late-squares", request, timeout).await.unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
+
+    let letters = DeadLetters::new(&broker, "late-squares");
+    until("the request ends", async || worker.stats().acked + letters.count().await.unwrap() > 0).await;
+    assert_eq!(worker.stats().acked, 0);
+    assert_eq!(DeadLetter::of(&letters.list().await.unwrap()[0]).unwrap().cause.code(), "expired");
+    assert_eq!(letters.redrive().await.unwrap().done, 0);
 }

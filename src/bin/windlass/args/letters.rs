@@ -41,6 +41,10 @@ pub(crate) enum Dlq {
         #[arg(long)]
         include_unknown_origin: bool,
 
+        /// Also redrive dead letters that have expired. Their copies no longer expire
+        #[arg(long)]
+        include_expired: bool,
+
         /// Show what would be redriven, without changing anything
         #[arg(long)]
         dry_run: bool,
@@ -53,6 +57,10 @@ pub(crate) enum Dlq {
 
         #[command(flatten)]
         changes: Changes,
+
+        /// Redrive the dead letter even if it has expired. Its copy no longer expires
+        #[arg(long)]
+        include_expired: bool,
 
         #[command(flatten)]
         consent: Consent,
