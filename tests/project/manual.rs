@@ -158,7 +158,7 @@ fn each_example_is_compiled_as_the_reader_sees_it() {
 #[test]
 fn only_the_upgrade_page_names_a_version_of_windlass_or_a_commit() {
     let is_release =
-        |word: &str| ["0.1", "0.2"].contains(&word) || word.starts_with("0.1.") || word.starts_with("0.2.");
+        |word: &str| ["0.1.", "0.2.", "0.3."].iter().any(|minor| format!("{word}.").starts_with(minor));
     let is_commit = |word: &str| {
         let has_both = word.contains(char::is_numeric) && word.contains(char::is_alphabetic);
         (7..=8).contains(&word.len()) && word.chars().all(|c| c.is_ascii_hexdigit()) && has_both
