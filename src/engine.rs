@@ -44,6 +44,8 @@ mod receive;
 mod recovery;
 mod release;
 mod reply;
+mod retries;
+mod retry_marker;
 mod settle;
 mod shared;
 mod state;
@@ -56,9 +58,12 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-pub use driver::{Action, Credit, Driver, Fetch};
+pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
 pub use facts::SourceFacts;
 pub use looks::{Findings, Look};
+pub use retries::{RetryStore, WaitingRetry};
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
 
 use self::recovery::Call;
 use self::reply::first_error;

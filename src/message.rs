@@ -11,6 +11,7 @@ mod headers;
 mod id;
 mod jitter;
 mod key;
+mod lasting_name;
 mod latest;
 pub(crate) mod overtaking;
 mod priority;

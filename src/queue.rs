@@ -24,9 +24,13 @@ pub(crate) const CRASH_MARKER: &str = ".wait.redelivered";
 #[cfg(any(feature = "admin", feature = "amqp10", feature = "json", feature = "rabbitmq"))]
 pub(crate) const LOCK_MARKER: &str = ".wait.lock";
 
+/// The suffix of a RabbitMQ queue that exists while retries wait in a consumer. Its message has their attempts.
+#[cfg(any(feature = "admin", feature = "amqp10", feature = "json", feature = "rabbitmq"))]
+pub(crate) const RETRY_MARKER: &str = ".wait.attempts";
+
 #[cfg(any(feature = "admin", feature = "json"))]
 pub(crate) fn is_marker(queue: &str) -> bool {
-    [FAILING_MARKER, CRASH_MARKER, LOCK_MARKER].iter().any(|suffix| queue.ends_with(suffix))
+    [FAILING_MARKER, CRASH_MARKER, LOCK_MARKER, RETRY_MARKER].iter().any(|suffix| queue.ends_with(suffix))
 }
 
 /// A queue whose payloads have the type `T`. Publishers and consumers share it as a constant. A reference to it also

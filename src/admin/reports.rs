@@ -10,7 +10,7 @@ use super::policies::{Policies, is_own};
 use crate::broker::{
     Hazards, ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
 };
-use crate::queue::{FAILING_MARKER, dead_letter_queue, is_marker};
+use crate::queue::{FAILING_MARKER, RETRY_MARKER, dead_letter_queue, is_marker};
 
 /// The counters of deliveries that have ended. A redelivery follows a requeue.
 const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
@@ -114,9 +114,11 @@ impl<'a> Described<'a> {
             || !self.json["effective_policy_definition"][setting].is_null()
     }
 
-    /// Returns true for an empty queue with which consumers signal something.
+    /// Returns true for a queue with which consumers signal something, and which has no message of a program.
     fn is_marker(&self) -> bool {
-        is_marker(self.name) && self.has("expires") && self.number("messages_ready").unwrap_or(0) == 0
+        is_marker(self.name)
+            && self.has("expires")
+            && (self.number("messages_ready").unwrap_or(0) == 0 || self.name.ends_with(RETRY_MARKER))
     }
 
     /// Returns the destination of a wait queue. A repair deletes its messages, so the name alone is not enough.

@@ -447,7 +447,7 @@ impl Control {
             hindrance: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.hindrance(now)),
             source,
             calls: &state.running.calls(self.rules.call_timeout, |route| self.handler_name(route)),
-            failing_key: state.scheduler.failing_key(),
+            failing_key: state.scheduler.failing_key(source.are_keys_blocking),
             suspect_queue: state.suspect_queue.as_deref(),
         };
         question(&state.stalls, &situation, now)

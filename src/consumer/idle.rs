@@ -27,21 +27,21 @@ pub(super) async fn run(control: &Control) {
             () = control.until(|view| view.idle_since != Some(since)) => continue,
             left = until_nothing_can_run(control, timeout) => left,
         };
-        let holds_retries = holds_retries(control);
+        let loses_retries = holds_retries(control) && !SourceState::of(&*control.source).stores_retries;
         if stop_if_still_idle(control, since) {
-            return log_stop(control, timeout, left, holds_retries);
+            return log_stop(control, timeout, left, loses_retries);
         }
     }
 }
 
-fn log_stop(control: &Control, timeout: Duration, left: Option<QueueStats>, holds_retries: bool) {
+fn log_stop(control: &Control, timeout: Duration, left: Option<QueueStats>, loses_retries: bool) {
     let queue = &*control.queue;
     tracing::info!(
         target: LOG, queue, after = ?timeout, ready = left.map(|left| left.ready),
         delayed = left.and_then(|left| left.delayed), in_flight = left.and_then(|left| left.in_flight),
         "the consumer is stopping because it is idle; the remaining messages stay with the broker"
     );
-    if holds_retries {
+    if loses_retries {
         tracing::warn!(
             target: LOG, queue, after = ?timeout,
             "retries that were waiting in this consumer return to the queue, and their attempts may start again, so \

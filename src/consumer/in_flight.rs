@@ -92,6 +92,8 @@ pub(super) struct Notes {
     /// True if the message was retried after a call that had no other message, on a broker that counts each delivery as an
     /// attempt. Only this tells its retries from crashes.
     pub(super) has_failed_alone: bool,
+    pub(super) has_waited_in_place: bool,
+    /// The last retry in place, unless the source remembers it.
     pub(super) retry: Option<RetryInPlace>,
     /// The number of times that a loop has returned the message without a delay.
     pub(super) immediate_returns: u32,

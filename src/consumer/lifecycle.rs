@@ -13,7 +13,7 @@ use crate::handler::{Outcome, Record};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{self, Losses, Suspicion};
-use crate::source::{Delivery, Nack, Settlement, expiry, key_facts};
+use crate::source::{Delivery, Nack, RetryInPlace, Settlement, expiry, key_facts};
 use crate::warnings::limited_warn;
 
 /// From this attempt on, a message of a batch runs alone.
@@ -64,15 +64,16 @@ pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut
     state.scheduler.arrive(in_flight);
 }
 
-/// Lets a new message continue the retry in place of its earlier delivery.
+/// Lets a new message continue the retry in place of its earlier delivery, which may have been to another process.
 fn resume_retry(control: &Control, in_flight: &mut InFlight) {
-    let Some(retry) = in_flight.notes.retry else { return };
+    let stored = in_flight.receipt.as_ref().and_then(RetryInPlace::stored_in);
+    let Some(retry) = in_flight.notes.retry.max(stored) else { return };
     let Some(receipt) = in_flight.receipt.take() else { return };
     let Delivery { message, receipt } =
         retry.resume(Delivery { message: in_flight.message.clone(), receipt });
     (in_flight.message, in_flight.receipt) = (message, Some(receipt));
-    // Near the delivery limit, the message could be dropped before its delay ends.
-    if control.rules.retries_in_place(in_flight) {
+    // Near the delivery limit, the message could be dropped before its delay ends. An operator who names one waits for it.
+    if control.rules.retries_in_place(in_flight) && !control.poison_ids.contains(&in_flight.message) {
         in_flight.since = in_flight.since.max(retry.due);
     }
     in_flight.place.resumes_at = Some(in_flight.since);

@@ -313,16 +313,18 @@ impl Scheduler {
     /// Returns the key whose retries in place hold up the most messages, here or in the queue.
     ///
     /// The program expects a key that it has postponed to wait, but not to stop all others.
-    pub(super) fn failing_key(&self) -> Option<&FailingKey> {
+    pub(super) fn failing_key(&self, is_queue_blocked: bool) -> Option<&FailingKey> {
         let is_full = self.backlog.len() > 0 && self.cannot_grow();
-        let holding =
-            self.backlog.failing_keys().filter(|(key, waiting)| is_full || *waiting > 0 && !key.is_postponed);
+        let holding = self
+            .backlog
+            .failing_keys()
+            .filter(|(key, waiting)| is_full || (*waiting > 0 || is_queue_blocked) && !key.is_postponed);
         holding.max_by_key(|(_, waiting)| *waiting).map(|(key, _)| key)
     }
 
     /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message.
     pub(super) fn key_that_blocks_partition(&self) -> Option<&FailingKey> {
-        (self.rules.is_partitioned && self.cannot_grow()).then(|| self.failing_key())?
+        (self.rules.is_partitioned && self.cannot_grow()).then(|| self.failing_key(false))?
     }
 
     /// Returns false if the suspicion is too weak for a further isolation.

@@ -243,6 +243,7 @@ impl Settings {
                 call_timeout: self.timeouts().max(),
                 counts_crashes: self.limits_deliveries,
                 is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
+                retries_in_place: self.ordered_by.is_some(),
                 is_behind_wrapper: false,
             },
             is_sequential: self.is_loop && source.has_order(),

@@ -89,24 +89,30 @@ pub(super) fn retry_in_place(control: &Control, mut in_flight: Box<InFlight>) {
     in_flight.requeues = in_flight.requeues.saturating_add(in_flight.circles().into());
     let delay = if in_flight.circles() { REQUEUE_PAUSES.delay(in_flight.requeues, 0) } else { delay };
     let due = after(in_flight.call.ended, delay.max(Backoff::SHORTEST));
-    if control.read(|state| state.scheduler.is_stopping()) {
+    let retry = RetryInPlace { attempt: in_flight.message.attempt().saturating_add(is_retry.into()), due };
+    let (is_stopping, receipt) =
+        control.read(|state| (state.scheduler.is_stopping(), state.keeper.receipt(in_flight.id)));
+    // Also during a shutdown, because a call that outlasts the time between two deploys would otherwise never count.
+    let is_stored = is_retry && receipt.is_some_and(|receipt| retry.store(&*control.source, &receipt));
+    if is_stopping {
         // The message is about to be released, which reports this outcome.
         is_retry = false;
     } else {
         report::report(control, std::slice::from_ref(&in_flight), &[Ok(())], |_, _| ());
-        let attempt = in_flight.message.attempt().saturating_add(is_retry.into());
-        in_flight.message = in_flight.message.with_attempt(attempt);
+        in_flight.message = in_flight.message.with_attempt(retry.attempt);
         in_flight.since = due;
         in_flight.reset(due);
     }
     in_flight.place.small_batch = small_batch(control, &in_flight);
     in_flight.place.is_pinned = !control.rules.requeues_retries();
-    let retry = RetryInPlace { attempt: in_flight.message.attempt(), due };
     let blocked = control.update(|state, now| {
         if is_retry {
             state.keeper.count_retry(in_flight.id);
         }
-        state.notes.update(&in_flight.message, |notes| notes.retry = Some(retry));
+        state.notes.update(&in_flight.message, |notes| {
+            notes.has_waited_in_place = true;
+            notes.retry = (!is_stored).then_some(retry);
+        });
         state.delay(in_flight, due);
         state.scheduler.key_that_blocks_partition().filter(|key| key.is_lasting(now)).map(ToString::to_string)
     });

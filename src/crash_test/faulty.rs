@@ -1,6 +1,8 @@
 //! A driver that passes the calls to another one through an injector of faults.
 
-use crate::engine::{Action, Driver, Fetch, SourceFacts};
+use bytes::Bytes;
+
+use crate::engine::{Action, Driver, EditMarker, Fetch, SourceFacts, WaitingRetry};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Destination, Settlement};
@@ -90,6 +92,22 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
             self.injector.note_received(token);
         }
         self.driver.set_in_use(token, in_use)
+    }
+
+    fn note_retry(&self, token: &D::Token, retry: WaitingRetry) {
+        self.driver.note_retry(token, retry);
+    }
+
+    fn noted_retry(&self, token: &D::Token) -> Option<WaitingRetry> {
+        self.driver.noted_retry(token)
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        self.driver.read_retry_marker().await
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        self.driver.edit_retry_marker(edit).await
     }
 
     async fn close(&self) -> Result<()> {

@@ -34,6 +34,7 @@ mod receiver;
 mod release;
 mod request;
 mod retention;
+mod retry_marker;
 mod sections;
 mod sender;
 mod sorting;

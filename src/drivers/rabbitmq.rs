@@ -49,6 +49,7 @@ mod publisher;
 mod renewal;
 mod replies;
 mod requeues;
+mod retry_marker;
 mod returns;
 mod sorting;
 mod subscription;

@@ -16,6 +16,7 @@ pub(crate) mod pushed;
 mod rabbitmqctl;
 mod requeued;
 pub(crate) mod restorer;
+pub(crate) mod retry_marker;
 pub(crate) mod risks;
 pub(crate) mod url;
 pub(crate) mod wait;

@@ -100,17 +100,17 @@ impl<T> Buffer<T> {
         self.held.remove(slot)
     }
 
+    /// Adds a ready message. Its receipt must be a new one.
     #[inline]
-    pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
+    pub(super) fn push(&mut self, receipt: Receipt, message: Message, claim: Claim<T>, now: Instant) {
         let slot = self.insert(message, claim, now, false);
-        self.ready.push_back((Receipt::new(), slot));
+        self.ready.push_back((receipt, slot));
     }
 
     /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
-    pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
-        let (receipt, slot) = (Receipt::new(), self.insert(message, claim, due, true));
+    pub(super) fn hold(&mut self, receipt: &Receipt, message: Message, claim: Claim<T>, due: Instant) {
+        let slot = self.insert(message, claim, due, true);
         self.in_flight.insert(receipt.number(), slot);
-        receipt
     }
 
     /// Returns a message in flight.
@@ -199,7 +199,7 @@ impl<T> Buffer<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Buffer, Claim};
+    use super::{Buffer, Claim, Receipt};
     use crate::clock::{Clock, SystemClock};
     use crate::message::Message;
 
@@ -207,7 +207,7 @@ mod tests {
     fn buffer() -> Buffer<u32> {
         let (mut buffer, now) = (Buffer::new(), SystemClock.now());
         for token in 0..5 {
-            buffer.push(Message::new("12345678").with_id("id"), Claim::new(token, now), now);
+            buffer.push(Receipt::new(), Message::new("12345678").with_id("id"), Claim::new(token, now), now);
         }
         buffer
     }

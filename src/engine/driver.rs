@@ -2,8 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use super::facts::SourceFacts;
 use super::looks::{Findings, Look};
+use super::retries::WaitingRetry;
 use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};
@@ -138,6 +141,31 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Notes the next attempt of a delivery that stays unsettled, and stores it soon, until the message leaves the queue.
+    /// Must not block. Only [`RetryStore::Position`](super::RetryStore::Position) needs it.
+    fn note_retry(&self, token: &Self::Token, retry: WaitingRetry) {
+        let _ = (token, retry);
+    }
+
+    /// Returns the last retry that any process has [noted](Self::note_retry) for the message of a new delivery. Must not block.
+    fn noted_retry(&self, token: &Self::Token) -> Option<WaitingRetry> {
+        let _ = token;
+        None
+    }
+
+    /// Returns the values that [`edit_retry_marker`](Self::edit_retry_marker) has stored for this queue. There are several if
+    /// processes have written at the same time. Must be cancel safe.
+    fn read_retry_marker(&self) -> impl Future<Output = Result<Vec<Bytes>>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
+    /// Replaces the stored values with the result of `edit`, or deletes them after `None`. Must be cancel safe. Only
+    /// [`RetryStore::Marker`](super::RetryStore::Marker) needs it.
+    fn edit_retry_marker(&self, edit: EditMarker<'_>) -> impl Future<Output = Result<()>> + Send {
+        let _ = edit;
+        async { Ok(()) }
+    }
+
     // The other methods serve single built-in brokers.
 
     /// Notes that a loop has dropped a delivery. If a requeue follows, a built-in driver stores the mark of this copy.
@@ -177,6 +205,9 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 }
+
+/// The argument of [`Driver::edit_retry_marker`].
+pub type EditMarker<'a> = &'a (dyn Fn(&[Bytes]) -> Option<Bytes> + Sync);
 
 /// The limits of a [fetch](Driver::fetch).
 #[derive(Debug, Clone, Copy)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::retries::RetryStore;
 use crate::error::Error;
 use crate::source::{Capabilities, KeyFacts, RetryLimits};
 
@@ -53,6 +54,8 @@ pub struct SourceFacts {
     /// True if the [name of the queue](super::Driver::queue_name) is that of a topic, which dead letters then record.
     /// Default: false.
     pub is_subscriber: bool,
+    /// The place for retries that wait in the process. Default: none.
+    pub retry_store: RetryStore,
     /// True if the queue has a single active consumer, and so promises an order.
     pub(crate) has_single_consumer: bool,
     pub(crate) retry_limits: RetryLimits,
@@ -77,6 +80,7 @@ impl SourceFacts {
             looks: false,
             lost_connections: 0,
             is_subscriber: false,
+            retry_store: RetryStore::None,
             has_single_consumer: false,
             retry_limits: RetryLimits::NONE,
             has_costly_requests: false,

@@ -63,6 +63,7 @@ impl<D: Driver> Shared<D> {
                     self.wait_for_messages(max).await;
                 }
                 (Some(Ok(messages)), Plan::Fetch { max, .. }) => {
+                    self.prepare_marker(&messages, limits.reader).await;
                     self.with(|state| self.accept(state, max, messages, leased_at));
                 }
                 (Some(Err(error)), _) => return self.fail_fetch(plan, &error),
@@ -162,6 +163,9 @@ impl<D: Driver> Shared<D> {
         limits: Prefetch,
         deadline: Instant,
     ) -> Result<Vec<(Message, D::Token)>> {
+        if plan == Plan::StopDeliveries {
+            self.flush_marker().await;
+        }
         self.driver.prefetch(Credit { count: plan.window(), limits }).await?;
         match plan {
             // The next fetch may have begun, and its messages would overtake those of this one.
@@ -175,6 +179,7 @@ impl<D: Driver> Shared<D> {
         let interrupted = self.interrupt.notified();
         let has_room = self.with(|state| {
             state.parallel.end(requested, 0);
+            state.marker.note_pause();
             self.note_fetched(state);
             self.follow_keys(state, &[]);
             // Waiting can reserve messages, as a long poll of SQS does.
@@ -242,6 +247,7 @@ impl<D: Driver> Shared<D> {
         }
         let is_short = state.receivers.count > 0 && messages.len() >= max;
         state.pace.feed(now, is_short);
+        let store = self.driver.facts().retry_store_for(state.budget.limits.reader);
         for (mut message, token) in messages {
             let has_headers = !message.headers().is_empty();
             if has_headers {
@@ -274,7 +280,7 @@ impl<D: Driver> Shared<D> {
                 }
                 let message =
                     message.seeded_by(&*self.clock).with_attempt(attempt).with_received_at(received_at);
-                state.buffer.push(message, claim, now);
+                self.admit(state, store, (message, claim), now);
             }
         }
         self.start_reviews(state);
@@ -314,6 +320,7 @@ impl<D: Driver> Shared<D> {
                 }
             }
             state.is_fetching = false;
+            state.marker.note_pause();
             self.progressed.notify_waiters();
             let until = self.record(state, Call::Fetch, error);
             self.pause(state, until);

@@ -8,11 +8,12 @@ use super::buffer::Claim;
 use super::delayed::{Delay, Delayed};
 use super::driver::{Action, Driver};
 use super::reply::Reply;
+use super::retries::RetryStore;
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::after;
 use crate::error::{Chain, Error, Escaped};
 use crate::message::Message;
-use crate::source::{DeadLetter, Receipt};
+use crate::source::{DeadLetter, Receipt, RetryInPlace};
 
 /// The memory of a held message besides its content: its entries here and in the driver.
 const HOLD_OVERHEAD: usize = 2_048;
@@ -37,9 +38,8 @@ impl<D: Driver> Shared<D> {
     ) {
         let (queue, now) = (self.driver.queue_name(), self.clock.now());
         // A refused dead letter has its own warning.
-        if DeadLetter::pending(&message).is_none()
-            && state.recovery.held_at.replace(now).is_none_or(|last| after(last, QUIET) <= now)
-        {
+        let is_retry = DeadLetter::pending(&message).is_none();
+        if is_retry && state.recovery.held_at.replace(now).is_none_or(|last| after(last, QUIET) <= now) {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
                 "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
@@ -49,14 +49,16 @@ impl<D: Driver> Shared<D> {
         }
         self.driver.set_in_use(&claim.token, false);
         let wait = if refusal.is_transient() { delay.min(NEXT_OFFER) } else { delay };
-        let (end, bytes) = (after(now, wait), message.size() + HOLD_OVERHEAD);
-        let receipt =
-            state.buffer.hold(message.without_origin_header().with_unsettled_deliveries(0), claim, end);
+        let (receipt, retry) =
+            (Receipt::new(), RetryInPlace { attempt: message.attempt(), due: after(now, delay) });
+        let message = message.without_origin_header().with_unsettled_deliveries(0);
+        self.hold_until(state, receipt.duplicate(), (message, claim), after(now, wait), delay - wait);
+        // A broker that refuses the retry would refuse a marker, too.
+        if is_retry && retry.attempt > 1 && self.driver.facts().retry_store == RetryStore::Position {
+            self.store_retry(state, &receipt, retry);
+        }
         // At once, because the broker may have stored an earlier try of this retry, whose reply was lost.
         self.renew(state, receipt.number(), Reply::Unwanted);
-        self.delay(state, end, Delay::Hold { receipt, bytes, rest: delay - wait });
-        self.start_reviews(state);
-        self.publish(state);
         if state.delayed.held_bytes() > state.budget.limits.bytes
             && !replace(&mut state.recovery.has_filled_prefetch, true)
         {
@@ -66,6 +68,22 @@ impl<D: Driver> Shared<D> {
                  filled `max_prefetch_bytes`; fix the cause of the refusal, such as a missing permission"
             );
         }
+    }
+
+    /// Holds a message until the `end`, after which the `rest` of its delay remains.
+    pub(super) fn hold_until(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        receipt: Receipt,
+        (message, claim): (Message, Claim<D::Token>),
+        end: Instant,
+        rest: Duration,
+    ) {
+        let bytes = message.size() + HOLD_OVERHEAD;
+        state.buffer.hold(&receipt, message, claim, end);
+        self.delay(state, end, Delay::Hold { receipt, bytes, rest });
+        self.start_reviews(state);
+        self.publish(state);
     }
 
     /// Makes a held message ready, or returns the action that offers it to the broker again.

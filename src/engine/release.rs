@@ -24,7 +24,8 @@ impl<D: Driver> Shared<D> {
         let released = self.with(|state| {
             for receipt in &receipts {
                 DropGuard::disarm(receipt);
-                state.buffer.restore(receipt.duplicate());
+                let receipt = self.restored(state, receipt);
+                state.buffer.restore(receipt);
             }
             self.start_release(state)
         });
@@ -39,6 +40,7 @@ impl<D: Driver> Shared<D> {
             state.phase = Phase::Released;
         }
         state.releases += 1;
+        state.marker.note_pause();
         self.start_fetching(state); // only stops the deliveries
         self.interrupt.notify_waiters();
         self.driver.interrupt_fetch();
@@ -91,7 +93,9 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn close_once(self: &Arc<Self>) -> Result<()> {
+        let end = after(self.clock.now(), CLOSE_LIMIT);
         self.end_loop();
+        self.flush_marker().await;
         self.with(|state| {
             if !state.is_closing() {
                 state.phase = Phase::Closing { error: None };
@@ -106,7 +110,6 @@ impl<D: Driver> Shared<D> {
             waiting.notify_waiters();
         }
         self.tasks.close();
-        let end = after(self.clock.now(), CLOSE_LIMIT);
         let flushed = self.limit("close", FLUSH_LIMIT, self.tasks.wait().map(Ok)).await;
         let left = end.saturating_duration_since(self.clock.now());
         let closed = self.limit("close", left, self.call("close", || self.driver.close())).await;

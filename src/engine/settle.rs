@@ -57,6 +57,11 @@ impl<D: Driver> Shared<D> {
                     self.driver
                         .note_drop(&claim.token, &message.clone().marked_as_dropped().with_id_origin());
                 }
+                if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. }))
+                    && state.marker.finish(receipt.number())
+                {
+                    self.write_marker_soon(state);
+                }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 self.driver.note_settlement(&claim.token, attempt, settlement);
                 let action = match settlement {

@@ -22,12 +22,13 @@ use super::driver::Driver;
 use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
+use super::retries::RetryStore;
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Capabilities, Destination, Drops, SourceState};
+use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
 use crate::warnings::WarningLimit;
 
 /// The target of all logs of the engine.
@@ -49,6 +50,10 @@ pub(super) struct Shared<D: Driver> {
     pub(super) progressed: Notify,
     /// Wakes the sweep before its time.
     pub(super) sweep_now: Notify,
+    /// Ends the pause between two writes of the retry marker.
+    pub(super) write_marker_now: Notify,
+    /// Held while the retry marker is read or written, because a write can hide it.
+    pub(super) marker_access: tokio::sync::Mutex<()>,
     /// Ends the waits of tasks.
     pub(super) closing: CancellationToken,
     /// The runtime of the first `receive`, which runs all tasks.
@@ -124,6 +129,8 @@ impl<D: Driver> Shared<D> {
             interrupt: Notify::new(),
             progressed: Notify::new(),
             sweep_now: Notify::new(),
+            write_marker_now: Notify::new(),
+            marker_access: tokio::sync::Mutex::default(),
             closing: CancellationToken::new(),
             runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
@@ -135,10 +142,20 @@ impl<D: Driver> Shared<D> {
     }
 
     fn first_state(this: Weak<Self>, capabilities: Capabilities) -> SourceState {
+        let engine = Weak::clone(&this);
+        let store_retry = move |receipt: &Receipt, retry| {
+            engine
+                .upgrade()
+                .is_some_and(|engine| engine.with(|state| engine.store_retry(state, receipt, retry)))
+        };
         let destination = move |message: &Message| {
             this.upgrade().map_or(Destination::Unknown, |this| this.dead_letter_destination(message))
         };
-        SourceState { dead_letter_destination: Arc::new(destination), ..SourceState::new(capabilities) }
+        SourceState {
+            dead_letter_destination: Arc::new(destination),
+            store_retry: Arc::new(store_retry),
+            ..SourceState::new(capabilities)
+        }
     }
 
     /// Brings the watched state up to date. Call this after each fetch, look and sweep, and after new limits.
@@ -146,6 +163,11 @@ impl<D: Driver> Shared<D> {
         let (facts, lease) = (self.driver.facts(), self.lease.get());
         let has_keys = state.budget.limits.ordered || facts.keys.max_per_key.is_some();
         state.batches.may_overlap = has_keys && !facts.has_costly_requests;
+        let stores_retries = match facts.retry_store_for(state.budget.limits.reader) {
+            RetryStore::None => false,
+            RetryStore::Position => true,
+            RetryStore::Marker => state.marker.failure.is_none() && state.delayed.held_bytes() == 0,
+        };
         self.watched.send_if_modified(|watched| {
             let before = (watched.capabilities.lease, watched.are_keys_blocking);
             watched.capabilities.lease = lease;
@@ -155,6 +177,7 @@ impl<D: Driver> Shared<D> {
             watched.retry_limits = facts.retry_limits;
             watched.prefetch = state.budget.limits;
             watched.holds_retries = state.delayed.held_bytes() > 0;
+            watched.stores_retries = stores_retries;
             before != (lease, state.keys.are_blocking)
         });
     }

@@ -14,6 +14,7 @@ use super::pace::Pace;
 use super::parallel::Parallel;
 use super::recovery::Recovery;
 use super::reply::Reply;
+use super::retry_marker::RetryMarker;
 use crate::error::Error;
 use crate::message::RecentMessages;
 use crate::source::Prefetch;
@@ -43,6 +44,7 @@ pub(super) struct State<T> {
     pub(super) looks: Looks,
     pub(super) crashes: CrashWatch,
     pub(super) keys: KeyWatch,
+    pub(super) marker: RetryMarker,
     /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
     /// True once a stream has read this source.
@@ -122,6 +124,7 @@ impl<T> State<T> {
             looks: Looks::new(now),
             crashes: CrashWatch::new(lost_connections, now),
             keys: KeyWatch::default(),
+            marker: RetryMarker::default(),
             postponements: RecentMessages::default(),
             has_served_loop: false,
             fatal: None,

@@ -14,7 +14,7 @@ use super::Message;
 const CAPACITY: usize = 100_000;
 
 /// The headers that can change with each delivery from RabbitMQ.
-const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
+pub(super) const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
 
 impl Message {
     /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.

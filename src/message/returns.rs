@@ -16,7 +16,12 @@ impl Message {
     /// skip duplicates with an [inbox](crate::inbox).
     #[doc(alias("is_redelivered"))]
     pub fn redelivered(&self) -> bool {
-        self.attempt > 1 || self.unsettled_deliveries > 0 || self.was_put_back || self.returns() > Some(0)
+        self.attempt > 1 || self.has_returned()
+    }
+
+    /// Returns true if the broker is known to have delivered this attempt before.
+    pub(crate) fn has_returned(&self) -> bool {
+        self.unsettled_deliveries > 0 || self.was_put_back || self.returns() > Some(0)
     }
 
     pub(crate) fn put_back(self) -> Self {

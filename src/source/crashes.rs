@@ -118,7 +118,7 @@ impl PoisonIds {
         Self(env::var(POISON_IDS).ok().map(|ids| format!(",{ids},")))
     }
 
-    fn contains(&self, message: &Message) -> bool {
+    pub(crate) fn contains(&self, message: &Message) -> bool {
         // An id can have commas, too.
         self.0.as_ref().is_some_and(|ids| ids.contains(&format!(",{},", message.stable_id())))
     }

@@ -224,6 +224,11 @@ impl Keeper {
         self.get_mut(id).into_iter().for_each(|entry| entry.receipt.count_retry());
     }
 
+    /// Returns a second receipt for a delivery that is not settled.
+    pub(crate) fn receipt(&self, id: DeliveryId) -> Option<Receipt> {
+        self.get(id).map(|entry| entry.receipt.duplicate())
+    }
+
     /// Returns the loss that a sweep has found.
     pub(crate) fn loss(&self, id: DeliveryId) -> Option<Loss> {
         if let Lease::Lost(loss) = self.get(id)?.lease { Some(loss) } else { None }

@@ -47,6 +47,8 @@ pub(crate) struct Reader {
     /// True if it orders the messages by their own keys, as with `ordered_by_key`. That order applies only while the broker
     /// keeps none.
     pub(crate) is_ordered_by_key: bool,
+    /// True if a failed message with a key waits in the process, as with `ordered_by`.
+    pub(crate) retries_in_place: bool,
     /// True if it receives through a wrapper. Each receipt then gets a [`DropGuard`](super::DropGuard).
     pub(crate) is_behind_wrapper: bool,
 }

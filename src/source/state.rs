@@ -6,7 +6,9 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, RetryLimits};
+use super::{
+    Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryInPlace, RetryLimits,
+};
 use crate::broker::{Broker, QueueStats};
 use crate::error::Result;
 use crate::message::Message;
@@ -29,6 +31,9 @@ pub struct SourceState {
     pub(crate) prefetch: Prefetch,
     /// True while retries wait in this process, because the broker has refused them.
     pub(crate) holds_retries: bool,
+    /// True if the next process continues the retries that wait in this one.
+    pub(crate) stores_retries: bool,
+    pub(crate) store_retry: StoreRetry,
     /// Set by a look at the broker, until the next one or until messages arrive.
     pub(crate) blockage: Option<Blockage>,
     /// Returns the place to which a message has gone that was just dead-lettered.
@@ -43,6 +48,11 @@ pub struct SourceState {
     pub(crate) discards_dead_letters: bool,
     pub(crate) read_stats: Option<ReadStats>,
 }
+
+/// Stores the next attempt of a delivery that stays unsettled. A later delivery has it as a token of its receipt.
+///
+/// Returns true if that is certain for the deliveries of this source, so that its reader need not remember the retry.
+pub(crate) type StoreRetry = Arc<dyn Fn(&Receipt, RetryInPlace) -> bool + Send + Sync>;
 
 /// Asks the broker for the number of messages in the queue of a source.
 pub(crate) type ReadStats = Arc<dyn Fn() -> BoxFuture<'static, Result<QueueStats>> + Send + Sync>;
@@ -65,6 +75,8 @@ impl SourceState {
             retry_limits: RetryLimits::default(),
             prefetch: Prefetch::default(),
             holds_retries: false,
+            stores_retries: false,
+            store_retry: Arc::new(|_, _| false),
             blockage: None,
             dead_letter_destination: Arc::new(|_| Destination::Unknown),
             handler_name: None,

@@ -44,6 +44,7 @@ mod producers;
 mod quick_calls;
 mod quiet_and_loud;
 mod quotas;
+mod restarts;
 mod retries_in_place;
 mod route_policies;
 mod router;

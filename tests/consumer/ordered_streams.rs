@@ -171,8 +171,8 @@ async fn the_next_stream_of_a_source_begins_with_the_messages_that_the_last_one_
     drop(deliveries);
 
     let (calls, _task) = run_loop(source, 1, RetryPolicy::delays([]), |_, _| false);
-    work.clock.advance(MINUTE).await;
-    assert_eq!(*calls.lock().unwrap(), [0, 1, 2, 4, 5].map(|number| (number, 1)));
+    work.clock.advance(HOUR + MINUTE).await;
+    assert_eq!(*calls.lock().unwrap(), [(0, 2), (1, 1), (2, 1), (4, 1), (5, 1)]);
 }
 
 #[tokio::test]

@@ -29,6 +29,7 @@ pub mod ports;
 pub mod priority_cases;
 mod properties;
 mod replicas;
+pub mod restart_cases;
 mod retries;
 mod sizes;
 pub mod sqlite;

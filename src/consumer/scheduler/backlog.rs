@@ -9,8 +9,8 @@ use rustc_hash::FxHashMap;
 
 use crate::consumer::in_flight::{InFlight, Place};
 use crate::consumer::stall::{FailingKey, Streak};
-use crate::source::Nack;
 use crate::source::crashes::Suspicion;
+use crate::source::{Cause, Nack};
 
 type Queue = VecDeque<Box<InFlight>>;
 
@@ -139,7 +139,8 @@ impl Backlog {
 
     fn push_ready(&mut self, mut in_flight: Box<InFlight>) {
         if let (Some(key), Some(due)) = (in_flight.place.key, in_flight.place.resumes_at.take()) {
-            self.lines.entry(key).or_default().failing = self.interrupted.remove(&key);
+            let failing = self.interrupted.remove(&key).or_else(|| failed_elsewhere(&in_flight));
+            self.lines.entry(key).or_default().failing = failing;
             self.delayed.insert((due, in_flight.place.number), in_flight);
             return;
         }
@@ -287,4 +288,11 @@ impl Backlog {
         taken.sort_by_key(|in_flight| in_flight.place.number);
         taken
     }
+}
+
+/// Describes the key of a message whose retry has begun in another process.
+fn failed_elsewhere(InFlight { key_text, message, place, .. }: &InFlight) -> Option<Box<FailingKey>> {
+    let cause = Cause::new("unknown").with_detail("see the log of the previous process");
+    let streak = Streak::new(place.arrived_at);
+    (message.attempt() > 1).then(|| Box::new(FailingKey::new(key_text.as_deref(), message, &cause, streak)))
 }

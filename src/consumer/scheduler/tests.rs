@@ -34,6 +34,7 @@ const RULES: Rules = Rules {
         call_timeout: None,
         counts_crashes: true,
         is_ordered_by_key: false,
+        retries_in_place: false,
         is_behind_wrapper: false,
     },
     is_sequential: false,

@@ -225,6 +225,7 @@ impl Backend for Amqp10Backend {
                     deleted => deleted?,
                 }
             }
+            super::retry_marker::delete(&mut node, queue).await?;
             node.release_lock().await;
             Ok(())
         })

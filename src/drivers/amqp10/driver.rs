@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
@@ -17,7 +18,7 @@ use super::publisher::Publisher;
 use super::receiver::Receiver;
 use super::subscription::{Purpose, Subscription};
 use super::wait_queues::Home;
-use super::{names, outcome, release, retention, spent};
+use super::{names, outcome, release, retention, retry_marker, spent};
 use crate::broker::View;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::connecting::reconnect::Reconnecting;
@@ -28,8 +29,8 @@ use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::late_returns::out_of_order;
 use crate::drivers::rabbitmq_rules::lock::LastSeen;
 use crate::drivers::rabbitmq_rules::wait::{Group, Way, WayBuilder};
-use crate::drivers::rabbitmq_rules::{counted_for, unanswered};
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::drivers::rabbitmq_rules::{self, counted_for, unanswered};
+use crate::engine::{Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -44,6 +45,8 @@ pub(super) struct Amqp10Driver {
     /// Held while the credit changes, because only one task can wait for the reply.
     changing: Mutex<()>,
     dead_letters_seen: LastSeen,
+    /// `None` for an exclusive queue, which no other process continues.
+    retry_marker: Option<String>,
 }
 
 impl Amqp10Driver {
@@ -51,12 +54,15 @@ impl Amqp10Driver {
         let shared = Arc::clone(&subscription);
         let receiver =
             Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
+        let retry_marker = rabbitmq_rules::retry_marker::name(&subscription.queue)
+            .filter(|_| subscription.purpose == Purpose::Consume);
         Self {
             subscription,
             publisher,
             receiver,
             changing: Mutex::default(),
             dead_letters_seen: LastSeen::default(),
+            retry_marker,
         }
     }
 
@@ -350,6 +356,7 @@ impl Driver for Amqp10Driver {
             prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
             keys: KeyFacts { is_left_to_consumer: self.is_keyed(), ..KeyFacts::default() },
             retry_limits: RetryLimits { retention: checks.queue_ttl(), ..BrokerKind::AMQP10.retry_limits },
+            retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
             looks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
             ..usual
@@ -407,6 +414,16 @@ impl Driver for Amqp10Driver {
         }
         let settling = Settling { driver: self, receiver, is_moved: OnceCell::new() };
         Ok(join_all(batch.iter().map(|(token, action)| settling.settle(token, action))).await)
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        let Some(marker) = &self.retry_marker else { return Ok(Vec::new()) };
+        retry_marker::read(&self.subscription.server, marker).await
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        let Some(marker) = &self.retry_marker else { return Ok(()) };
+        retry_marker::edit(&self.subscription.server, &self.publisher, marker, edit).await
     }
 
     async fn wait(&self) {

@@ -21,6 +21,7 @@ pub(crate) use self::keying::Keying;
 use crate::broker::refusals::cannot_deduplicate;
 use crate::broker::{BrokerFacts, CheckText, LiveFacts};
 use crate::drivers::publishing::size::check_size;
+use crate::engine::RetryStore;
 use crate::source::{Body, RetryLimits};
 
 const USUAL_LEASE: Option<Duration> = Some(Duration::from_secs(30));
@@ -88,6 +89,7 @@ pub(crate) struct BrokerKind {
     pub(crate) wait_queues: WaitQueues,
     /// The limits that each queue has by default.
     pub(crate) retry_limits: RetryLimits,
+    pub(crate) retry_store: RetryStore,
     pub(crate) header_format: HeaderFormat,
     /// The default lease. `None` if the broker has no leases.
     pub(crate) lease: Option<Duration>,
@@ -140,6 +142,7 @@ impl BrokerKind {
         returning: Returning::OVERTAKING,
         wait_queues: WaitQueues::ForExclusive,
         retry_limits: RetryLimits { has_consumer_timeout: true, ..RetryLimits::NONE },
+        retry_store: RetryStore::Marker,
         header_format: HeaderFormat::Amqp10,
         keying: Keying::OtherProtocol,
         ..Self::new(BrokerFacts {
@@ -177,6 +180,7 @@ impl BrokerKind {
 
     pub(crate) const KAFKA: Self = Self {
         returning: Returning { leaves_no_mark: true, ..Returning::OVERTAKING },
+        retry_store: RetryStore::Position,
         header_format: HeaderFormat::Kafka,
         keying: Keying::Partitions,
         ..Self::new(BrokerFacts {
@@ -296,6 +300,7 @@ impl BrokerKind {
             returning: Returning::USUAL,
             wait_queues: WaitQueues::None,
             retry_limits: RetryLimits::NONE,
+            retry_store: RetryStore::None,
             header_format: HeaderFormat::Json,
             lease: None,
             check_new_name: |_, _| Ok(()),

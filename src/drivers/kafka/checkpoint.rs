@@ -3,10 +3,17 @@
 //! The metadata of a commit is empty, or `windlass1:<offset>:` and runs of offsets. Each run is an optional number *n* and a
 //! letter. `a` to `z` stand for *n* unfinished offsets (default 1) with 0 to 25 crashes. `A` to `Z` stand for 26 *n* (default
 //! 0) plus 0 to 25 finished ones. Other metadata is ignored.
+//!
+//! If retries wait in the process, `0a` follows, and then three numbers for each: the distance of its record from the offset,
+//! the attempt, and the Unix time in milliseconds at which that is due. Each number ends with `a`. So a reader that knows only
+//! runs finds unfinished offsets without crashes there, which change nothing.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rangemap::RangeMap;
+
+use crate::engine::WaitingRetry;
 
 /// The longest metadata. By default, a broker accepts 4,096 bytes.
 pub(super) const LONGEST_TEXT: usize = 4_000;
@@ -21,6 +28,9 @@ const GAPPY_TEXT: usize = 500;
 const VERSION: &str = "windlass1";
 const LETTERS: u8 = 26;
 
+/// The empty run that precedes the retries.
+const RETRIES: &str = "0a";
+
 /// The state of offsets. Each number counts the earlier deliveries that ended with a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -32,15 +42,17 @@ enum State {
 /// The offsets that are finished, and those that were delivered.
 ///
 /// All offsets below `offset` are finished, and `offset` is not. `above` has no lower offsets, and no `Waiting(0)`.
+/// `retries` has only unfinished ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     offset: i64,
     above: RangeMap<i64, State>,
+    retries: BTreeMap<i64, WaitingRetry>,
 }
 
 impl Checkpoint {
     pub(super) fn at(offset: i64) -> Self {
-        Self { offset, above: RangeMap::new() }
+        Self { offset, above: RangeMap::new(), retries: BTreeMap::new() }
     }
 
     /// Returns the offset to commit.
@@ -50,7 +62,8 @@ impl Checkpoint {
 
     /// Returns the offset from which nothing was delivered.
     pub(super) fn end(&self) -> i64 {
-        self.above.last_range_value().map_or(self.offset, |(range, _)| range.end)
+        let end = self.above.last_range_value().map_or(self.offset, |(range, _)| range.end);
+        self.retries.last_key_value().map_or(end, |(offset, _)| end.max(offset + 1))
     }
 
     pub(super) fn is_finished(&self, offset: i64) -> bool {
@@ -92,14 +105,29 @@ impl Checkpoint {
     }
 
     pub(super) fn finish(&mut self, range: Range<i64>) {
+        if !self.retries.is_empty() {
+            self.retries.extract_if(range.start..range.end.max(range.start), |_, _| true).for_each(drop);
+        }
         self.set(range, State::Finished);
+    }
+
+    /// Returns the next attempt of a record that has failed, and was not settled.
+    pub(super) fn retry(&self, offset: i64) -> Option<WaitingRetry> {
+        self.retries.get(&offset).copied()
+    }
+
+    pub(super) fn set_retry(&mut self, offset: i64, retry: WaitingRetry) {
+        if !self.is_finished(offset) {
+            self.retries.insert(offset, retry);
+        }
     }
 
     /// Returns the progress that still holds after the log has lost the offsets from `end` on.
     pub(super) fn before(&self, end: i64) -> Self {
         let mut above = self.above.clone();
         above.remove(end..i64::MAX);
-        Self { offset: self.offset.min(end), above }
+        let retries = self.retries.range(..end).map(|(offset, retry)| (*offset, *retry)).collect();
+        Self { offset: self.offset.min(end), above, retries }
     }
 
     fn set(&mut self, range: Range<i64>, state: State) {
@@ -126,11 +154,18 @@ impl Checkpoint {
         let parse = || {
             let (mut checkpoint, mut start) = (Self::at(offset), offset);
             let runs = metadata.strip_prefix(&format!("{VERSION}:{offset}:"))?;
-            for run in runs.split_inclusive(|c: char| !c.is_ascii_digit()) {
+            let mut runs = runs.split_inclusive(|c: char| !c.is_ascii_digit());
+            for run in runs.by_ref().take_while(|run| *run != RETRIES) {
                 let (length, state) = read_run(run)?;
                 let end = start.checked_add(length)?;
                 checkpoint.set(start..end, state);
                 start = end;
+            }
+            let mut number = || runs.next()?.strip_suffix('a')?.parse::<u64>().ok();
+            while let (Some(distance), Some(attempt), Some(due)) = (number(), number(), number()) {
+                let retry = WaitingRetry::from_millis(attempt.try_into().ok()?, due)?;
+                let failed = offset.checked_add_unsigned(distance).filter(|failed| *failed < i64::MAX)?;
+                checkpoint.set_retry(failed, retry);
             }
             // The record at the committed offset is never finished.
             (checkpoint.offset == offset).then_some(checkpoint)
@@ -139,6 +174,8 @@ impl Checkpoint {
     }
 
     /// Returns the metadata. Leaves out the runs that exceed `limit`, which costs duplicates, and loses nothing.
+    ///
+    /// The retries get the remaining room, oldest first. The attempts of the others start again with the next owner.
     pub(super) fn write(&self, limit: usize) -> String {
         let mut text = format!("{VERSION}:{}:", self.offset);
         let start = text.len();
@@ -148,6 +185,16 @@ impl Checkpoint {
             }
             text.extend(run.number.map(|number| number.to_string()));
             text.push(run.letter.into());
+        }
+        let mut separator = RETRIES;
+        for (offset, retry) in &self.retries {
+            let entry =
+                format!("{separator}{}a{}a{}a", offset - self.offset, retry.attempt, retry.due_millis());
+            if text.len() + entry.len() > limit {
+                break;
+            }
+            text.push_str(&entry);
+            separator = "";
         }
         if text.len() == start { String::new() } else { text }
     }
@@ -222,7 +269,7 @@ mod tests {
     use proptest::proptest;
     use proptest::test_runner::RngSeed;
 
-    use super::{Checkpoint, LONGEST_TEXT};
+    use super::{Checkpoint, LONGEST_TEXT, State, WaitingRetry, read_run};
 
     fn stored(checkpoint: &Checkpoint, limit: usize) -> Checkpoint {
         Checkpoint::read(checkpoint.offset(), &checkpoint.write(limit))
@@ -241,6 +288,23 @@ mod tests {
         );
         checkpoint.requeue_all();
         assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:a192H");
+    }
+
+    #[test]
+    fn retries_are_stored_until_their_records_finish_and_look_like_runs_that_change_nothing() {
+        let mut checkpoint = Checkpoint::at(7);
+        checkpoint.finish(8..10);
+        for offset in [7, 8, 10, 11] {
+            checkpoint.set_retry(offset, WaitingRetry::from_millis(3, 1_800_000_000_000).unwrap());
+        }
+        checkpoint.finish(11..12);
+        let text = checkpoint.write(LONGEST_TEXT);
+        assert_eq!(text, "windlass1:7:aCaB0a0a3a1800000000000a3a3a1800000000000a");
+        assert_eq!(stored(&checkpoint, LONGEST_TEXT), checkpoint);
+        let mut added = text.strip_prefix("windlass1:7:aCaB").unwrap().split_inclusive('a');
+        assert!(added.all(|run| matches!(read_run(run), Some((_, State::Waiting(0))))));
+        let cut = stored(&checkpoint, text.len() - 1);
+        assert!(cut.retry(7).is_some() && cut.retry(10).is_none() && cut.is_finished(11));
     }
 
     #[test]

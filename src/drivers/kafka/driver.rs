@@ -16,7 +16,7 @@ use super::names::Role;
 use super::reading::Reading;
 use super::record::Record;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts, WaitingRetry};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
@@ -130,6 +130,7 @@ impl Driver for KafkaDriver {
             poll_interval: POLL_INTERVAL,
             looks: true,
             keys,
+            retry_store: RetryStore::Position,
             ..SourceFacts::new("kafka", capabilities)
         }
     }
@@ -190,6 +191,16 @@ impl Driver for KafkaDriver {
             self.inputs.refresh().await?;
         }
         Ok(findings::find(&self.inputs, after(*self.fetched_at.lock(), QUIET) <= SystemClock.now()))
+    }
+
+    fn note_retry(&self, token: &Token, retry: WaitingRetry) {
+        if let Ok(feed) = token.feed() {
+            feed.note_retry(token, retry);
+        }
+    }
+
+    fn noted_retry(&self, token: &Token) -> Option<WaitingRetry> {
+        token.retry()
     }
 
     fn is_lost(&self, token: &Token) -> bool {

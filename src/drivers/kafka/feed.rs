@@ -30,6 +30,7 @@ use super::inspector::ByPartition;
 use super::message::Incoming;
 use super::names::Topic;
 use crate::clock::{Clock, SystemClock};
+use crate::engine::WaitingRetry;
 use crate::error::{Error, ErrorKind, Result};
 
 /// Lock the `assignment` before any other field.
@@ -217,6 +218,13 @@ impl Feed {
         self.assignment().of(token).ok_or_else(stale)?.requeue(token);
         self.wake_driver();
         Ok(())
+    }
+
+    /// Adds a retry to the next commit, unless its delivery is lost.
+    pub(super) fn note_retry(&self, token: &Token, retry: WaitingRetry) {
+        if let Some(partition) = self.assignment().of(token) {
+            partition.checkpoint.set_retry(token.offset(), retry);
+        }
     }
 
     pub(super) fn partitions_that(&self, matches: fn(&Partition) -> bool) -> Vec<i32> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{join_all, select};
 
 use super::Shared;
@@ -11,12 +12,12 @@ use super::dead_letters::DeadLettering;
 use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
-use crate::engine::{Action, Driver, Fetch, SourceFacts};
+use crate::engine::{Action, Driver, EditMarker, Fetch, RetryStore, SourceFacts, WaitingRetry};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::taken;
 use crate::source::{
-    Capabilities, Destination, KeyFacts, LastKeyFacts, RetryLimits, Settlement, SourceOptions,
+    Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, RetryLimits, Settlement, SourceOptions,
 };
 use crate::topology::QueueSpec;
 
@@ -88,6 +89,7 @@ impl MemoryDriver {
             is_subscriber: name != queue,
             retry_limits: if has_single_consumer { RetryLimits::NONE } else { shared.kind.retry_limits },
             has_single_consumer,
+            retry_store: shared.kind.retry_store,
             ..SourceFacts::new("memory", capabilities)
         };
         let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());
@@ -111,6 +113,9 @@ impl MemoryDriver {
     pub(super) fn set_access(&mut self, access: Access) {
         self.access = access;
         self.facts.capabilities.wait_queues = self.shared.kind.wait_queues.are_used(self.is_owner());
+        if self.is_owner() {
+            self.facts.retry_store = RetryStore::None;
+        }
     }
 
     fn is_owner(&self) -> bool {
@@ -276,7 +281,31 @@ impl Driver for MemoryDriver {
         }
         if let Ok(queue) = self.shared.lock().queue(&self.queue) {
             queue.note(*delivery, attempt, settlement);
+            if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. })) {
+                queue.set_retry(*delivery, None);
+            }
         }
+    }
+
+    fn note_retry(&self, delivery: &u64, retry: WaitingRetry) {
+        if let Ok(queue) = self.shared.lock().queue(&self.queue) {
+            queue.set_retry(*delivery, Some(retry));
+        }
+    }
+
+    fn noted_retry(&self, delivery: &u64) -> Option<WaitingRetry> {
+        self.shared.lock().queue(&self.queue).ok()?.retry_of(*delivery)
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        Ok(Vec::from_iter(self.shared.lock().queue(&self.queue)?.waiting_retries.marker.clone()))
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        if let Ok(queue) = self.shared.lock().queue(&self.queue) {
+            queue.waiting_retries.marker = edit(queue.waiting_retries.marker.as_slice());
+        }
+        Ok(())
     }
 
     fn set_in_use(&self, delivery: &u64, in_use: bool) -> bool {

@@ -12,6 +12,7 @@ mod routes;
 mod single_consumer;
 mod sorting;
 mod turns;
+mod waiting_retries;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use self::rotation::Rotation;
 use self::single_consumer::SingleConsumer;
 use self::sorting::Sorting;
 use self::turns::Turns;
+use self::waiting_retries::WaitingRetries;
 use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
@@ -108,6 +110,7 @@ pub(super) struct Queue {
     pub(super) received_before: BTreeMap<u64, Arc<AtomicU64>>,
     /// The last ack or nack of deliveries in `in_flight`.
     notes: BTreeMap<u64, Note>,
+    pub(super) waiting_retries: WaitingRetries,
     pub(super) history: Log,
     pub(super) dead_letters: String,
     pub(super) keys: Keys,

@@ -34,6 +34,7 @@ impl Client {
             deleted => deleted?,
         }
         session.end().await;
+        self.delete_retry_marker(DELETE, queue).await?;
         self.unmark_keyed(DELETE, queue).await
     }
 }

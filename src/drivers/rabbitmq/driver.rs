@@ -21,6 +21,7 @@ use std::sync::{Arc, Once};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::copies::Copies;
@@ -39,8 +40,8 @@ use super::tenure::Tenure;
 use super::topic::Topic;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq_rules::late_returns::out_of_order;
-use crate::drivers::rabbitmq_rules::unanswered;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::drivers::rabbitmq_rules::{retry_marker, unanswered};
+use crate::engine::{Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
@@ -67,6 +68,8 @@ pub(super) struct RabbitDriver {
     keys: Keys,
     copies: Copies,
     failing: FailingMarker,
+    /// `None` for an exclusive queue, which no other process continues.
+    retry_marker: Option<String>,
     crashes: CrashCounter,
     state: Mutex<State>,
     slot: Arc<Mutex<Slot>>,
@@ -104,6 +107,7 @@ impl RabbitDriver {
             options,
             copies: Copies::default(),
             failing: FailingMarker::default(),
+            retry_marker: retry_marker::name(&queue).filter(|_| matches!(access, Access::Shared)),
             crashes: CrashCounter::default(),
             queue,
             access,
@@ -231,6 +235,7 @@ impl Driver for RabbitDriver {
             is_subscriber,
             has_single_consumer: setup.profile.may_be_single() && !can_requeue(),
             keys: self.keys.facts(),
+            retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
             retry_limits: self.retry_limits(&setup.profile),
             ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
         };
@@ -254,6 +259,16 @@ impl Driver for RabbitDriver {
         self.warn_about_priorities(&fetched);
         self.warn_about_hidden_keys(&fetched);
         self.count_crashes(fetched).await
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        let Some(marker) = &self.retry_marker else { return Ok(Vec::new()) };
+        self.client.read_retry_marker(marker).await
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        let Some(marker) = &self.retry_marker else { return Ok(()) };
+        self.client.edit_retry_marker(marker, edit).await
     }
 
     fn name_consumer(&self, name: &str) {

@@ -523,7 +523,7 @@ impl Subscription {
     /// Lets this source fetch a message again. It stays unsettled for the broker.
     pub(super) fn restore(&mut self, message: &Message, token: &Token) {
         self.acks.set_in_use(token.tag, false);
-        self.pushed.restore(message.clone(), token.clone(), |other| other.tag < token.tag);
+        self.pushed.restore(message.clone().put_back(), token.clone(), |other| other.tag < token.tag);
         self.signals.fetching.wake();
     }
 

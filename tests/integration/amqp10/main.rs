@@ -20,6 +20,7 @@ mod mixed;
 mod permissions;
 mod priorities;
 mod producers;
+mod restarts;
 mod restoring;
 mod routing;
 mod shared;

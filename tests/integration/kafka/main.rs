@@ -34,6 +34,7 @@ mod publishing;
 mod read_only;
 mod rebalances;
 mod replicas;
+mod restarts;
 mod retries;
 mod scaling;
 mod secured;

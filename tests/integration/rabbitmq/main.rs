@@ -43,6 +43,7 @@ mod recovery;
 mod refusals;
 mod removals;
 mod requests;
+mod restarts;
 mod restoring;
 mod risks;
 mod routing;

@@ -268,7 +268,10 @@ impl Partition {
             self.fetches = self.fetches.saturating_add(u32::from(has_old));
             has_old && self.fetches <= COUNTED_FETCHES
         };
-        tokens.extend(entries.into_iter().map(|entry| Token::new(&self.ownership, entry)));
+        tokens.extend(entries.into_iter().map(|entry| {
+            let retry = self.checkpoint.retry(entry.offset());
+            Token::new(&self.ownership, entry, retry)
+        }));
         must_count && self.has_commits()
     }
 

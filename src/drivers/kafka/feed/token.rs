@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::{Feed, Room, stale};
 use crate::drivers::kafka::message::Stored;
 use crate::drivers::kafka::names::{Role, Topic};
+use crate::engine::WaitingRetry;
 use crate::error::Result;
 use crate::message::Message;
 
@@ -81,6 +82,12 @@ pub(super) struct Entry {
     pub(super) crashes: u8,
 }
 
+impl Entry {
+    pub(super) fn offset(&self) -> i64 {
+        self.offsets.end - 1
+    }
+}
+
 /// One delivery of a record.
 #[derive(Clone)]
 pub(in crate::drivers::kafka) struct Token(Arc<Delivery>);
@@ -88,6 +95,8 @@ pub(in crate::drivers::kafka) struct Token(Arc<Delivery>);
 struct Delivery {
     ownership: Arc<Ownership>,
     entry: Entry,
+    /// The retry that an earlier delivery has left.
+    retry: Option<WaitingRetry>,
     is_in_use: AtomicBool,
     is_settled: AtomicBool,
     /// The size with which the delivery counts as prefetched, or 0.
@@ -95,11 +104,12 @@ struct Delivery {
 }
 
 impl Token {
-    pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry) -> Self {
+    pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry, retry: Option<WaitingRetry>) -> Self {
         let ownership = Arc::clone(ownership);
         Self(Arc::new(Delivery {
             ownership,
             entry,
+            retry,
             is_in_use: false.into(),
             is_settled: false.into(),
             prefetched_bytes: 0.into(),
@@ -113,6 +123,14 @@ impl Token {
 
     pub(in crate::drivers::kafka) fn message(&self, topic: &Topic) -> Message {
         self.0.entry.stored.message(topic).with_unsettled_deliveries(self.0.entry.crashes.into())
+    }
+
+    pub(super) fn offset(&self) -> i64 {
+        self.0.entry.offset()
+    }
+
+    pub(in crate::drivers::kafka) fn retry(&self) -> Option<WaitingRetry> {
+        self.0.retry
     }
 
     /// Counts a new delivery toward the share of its partition.

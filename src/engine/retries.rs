@@ -1,0 +1,310 @@
+//! Stores the retries that wait in this process, so that the next process continues them.
+//!
+//! Such a message stays unsettled, and returns to its queue unchanged. Without a record of its failures, its attempts would
+//! start again at each deploy, and it might never become a dead letter. No settlement depends on that record: if it is lost,
+//! the message only gets further attempts.
+
+use std::mem::replace;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use super::buffer::Claim;
+use super::driver::{CALL_LIMIT, Driver};
+use super::facts::SourceFacts;
+use super::recovery::is_unreachable;
+use super::retry_marker::edit;
+use super::shared::{LOG, Locked, Shared};
+use super::state::State;
+use crate::clock::{after, within};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::source::{Reader, Receipt, RetryInPlace};
+
+/// The time limit for reading the marker. Fetched messages wait meanwhile.
+const READ_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time for which a release or a close waits for the marker, which the next process reads when the messages return.
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+
+/// The pause after a write, in which further changes gather. A crash loses those.
+const WRITE_PAUSE: Duration = Duration::from_millis(250);
+
+/// The pauses after a failure, and after a missing permission, which the broker logs each time.
+const FAILURE_PAUSE: Duration = Duration::from_secs(2);
+const REFUSAL_PAUSE: Duration = Duration::from_secs(600);
+
+/// The place in which a driver stores retries that wait in the process, as those of an ordered consumer do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RetryStore {
+    /// There is none, so their attempts start again in the next process.
+    None,
+    /// Beside each message, through [`Driver::note_retry`] and [`Driver::noted_retry`]. This needs a broker whose messages
+    /// have positions.
+    Position,
+    /// In one value for the whole queue, through [`Driver::read_retry_marker`] and [`Driver::edit_retry_marker`]. The engine
+    /// then recognizes a message by its content.
+    Marker,
+}
+
+/// The next call for a message that has failed, and waits without a settlement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WaitingRetry {
+    /// The attempt of that call.
+    pub attempt: u32,
+    /// The end of its delay.
+    pub due: SystemTime,
+}
+
+impl WaitingRetry {
+    /// Returns `None` for a time that the system cannot represent.
+    pub(crate) fn from_millis(attempt: u32, due: u64) -> Option<Self> {
+        Some(Self { attempt, due: UNIX_EPOCH.checked_add(Duration::from_millis(due))? })
+    }
+
+    /// Returns the Unix time, rounded up so that no retry runs early.
+    pub(crate) fn due_millis(self) -> u64 {
+        let due = self.due.duration_since(UNIX_EPOCH).unwrap_or_default();
+        due.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
+    }
+}
+
+impl SourceFacts {
+    /// Returns the store that a reader uses. A tool uses none, and a marker is read only for retries in place.
+    pub(super) fn retry_store_for(&self, reader: Reader) -> RetryStore {
+        match self.retry_store {
+            RetryStore::Marker if !reader.retries_in_place => RetryStore::None,
+            store if reader.counts_crashes => store,
+            _ => RetryStore::None,
+        }
+    }
+}
+
+/// Follows the deliveries.
+impl<D: Driver> Shared<D> {
+    /// Stores the next attempt of a delivery. Returns true if its next delivery in this source is sure to continue with it.
+    pub(super) fn store_retry(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        receipt: &Receipt,
+        RetryInPlace { attempt, due }: RetryInPlace,
+    ) -> bool {
+        let store = self.driver.facts().retry_store_for(state.budget.limits.reader);
+        let delay = due.saturating_duration_since(self.clock.now());
+        let Some(due) = self.clock.wall().checked_add(delay) else { return false };
+        let (retry, owns) = (WaitingRetry { attempt, due }, self.ownership());
+        let State { buffer, marker, .. } = &mut **state;
+        // Another process may have a lost message by now.
+        let Some(claim) = buffer.claim(receipt.number()).filter(|claim| owns(claim)) else { return false };
+        if store == RetryStore::Position {
+            self.driver.note_retry(&claim.token, retry);
+        }
+        let Some(message) = buffer.message(receipt).filter(|_| store == RetryStore::Marker) else {
+            return false;
+        };
+        marker.set(message, receipt.number(), retry);
+        self.warn_about_marker(state);
+        self.write_marker_soon(state);
+        true
+    }
+
+    /// Adds a fetched message to the buffer, with the retry that an earlier delivery has left.
+    #[inline]
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        store: RetryStore,
+        (message, claim): (Message, Claim<D::Token>),
+        now: Instant,
+    ) {
+        let retry = match store {
+            RetryStore::Position => self.driver.noted_retry(&claim.token),
+            RetryStore::Marker if state.marker.has_free_lines() => {
+                self.find_in_marker(state, &message, &claim)
+            }
+            RetryStore::Marker | RetryStore::None => None,
+        };
+        match retry {
+            Some(retry) => self.resume(state, store, (message, claim), self.in_place(retry)),
+            None => state.buffer.push(Receipt::new(), message, claim, now),
+        }
+    }
+
+    fn find_in_marker(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        message: &Message,
+        claim: &Claim<D::Token>,
+    ) -> Option<WaitingRetry> {
+        // A lost delivery says nothing about the messages that have returned with it.
+        if !self.ownership()(claim) {
+            return None;
+        }
+        let retry = state.marker.find(message, self.driver.facts().keys.is_left_to_consumer);
+        self.write_marker_soon(state);
+        retry
+    }
+
+    /// Leaves the rest of the delay to a reader that retries in place, and otherwise holds the message for it.
+    #[cold]
+    fn resume(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        store: RetryStore,
+        (message, claim): (Message, Claim<D::Token>),
+        retry: RetryInPlace,
+    ) {
+        let receipt = Receipt::new();
+        if store == RetryStore::Marker {
+            state.marker.hold(&message, receipt.number());
+        }
+        if state.budget.limits.reader.retries_in_place {
+            state.buffer.push(receipt.with_token(retry), message, claim, self.clock.now());
+        } else {
+            let attempt = retry.attempt.max(message.attempt());
+            self.hold_until(
+                state,
+                receipt,
+                (message.with_attempt(attempt), claim),
+                retry.due,
+                Duration::ZERO,
+            );
+        }
+    }
+
+    /// Returns the receipt for a delivery that becomes ready again.
+    pub(super) fn restored(&self, state: &State<D::Token>, receipt: &Receipt) -> Receipt {
+        match state.marker.retry_of(receipt.number()) {
+            Some(retry) => receipt.duplicate().with_token(self.in_place(retry)),
+            None => receipt.duplicate(),
+        }
+    }
+
+    fn in_place(&self, WaitingRetry { attempt, due }: WaitingRetry) -> RetryInPlace {
+        let rest = due.duration_since(self.clock.wall()).unwrap_or_default();
+        RetryInPlace { attempt, due: after(self.clock.now(), rest) }
+    }
+}
+
+/// Reads and writes the marker.
+impl<D: Driver> Shared<D> {
+    /// Brings the marker up to date for the messages of a fetch.
+    pub(super) async fn prepare_marker(&self, fetched: &[(Message, D::Token)], reader: Reader) {
+        let facts = self.driver.facts();
+        if facts.retry_store_for(reader) != RetryStore::Marker {
+            return;
+        }
+        let needs_read = self.with(|state| {
+            let (has_returns, owns) =
+                (fetched.iter().any(|(message, _)| message.has_returned()), self.ownership());
+            let State { buffer, marker, .. } = &mut **state;
+            marker.check_holders(has_returns, |number| buffer.claim(number).is_some_and(|claim| owns(claim)));
+            marker.needs_read(has_returns, facts.keys.is_left_to_consumer, self.clock.now())
+        });
+        if needs_read {
+            // The box keeps the task of each fetch small.
+            Box::pin(self.closing.run_until_cancelled(self.read_marker())).await;
+        }
+    }
+
+    async fn read_marker(&self) {
+        let read = self.limit("read retries", READ_LIMIT, async {
+            let _guard = self.marker_access.lock().await;
+            let stored = self.call("read retries", || self.driver.read_retry_marker()).await?;
+            self.with(|state| state.marker.read(&stored, self.clock.now(), self.clock.wall()));
+            Ok(())
+        });
+        // If a message fails, the write has the warning.
+        if let Err(error) = read.await {
+            tracing::debug!(
+                target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(&error)),
+                "cannot read the stored attempts, so those of returned messages may start again"
+            );
+            self.with(|state| state.marker.postpone_read(after(self.clock.now(), pause_after(&error))));
+        }
+    }
+
+    /// Starts the task that writes the changes, if there are some, and it does not run.
+    pub(super) fn write_marker_soon(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if !state.marker.changes().is_empty() && !replace(&mut state.marker.is_writing, true) {
+            let shared = Arc::clone(self);
+            state.spawn(async move {
+                shared.closing.run_until_cancelled(shared.write_marker()).await;
+            });
+        }
+    }
+
+    async fn write_marker(&self) {
+        while self.with(|state| {
+            state.marker.is_writing = !state.marker.changes().is_empty();
+            state.marker.is_writing
+        }) {
+            let written = self.limit("store retries", CALL_LIMIT, self.write_changes()).await;
+            self.with(|state| {
+                state.marker.failure = written.clone().err();
+                self.warn_about_marker(state);
+                self.publish(state);
+            });
+            self.progressed.notify_waiters();
+            match written {
+                Ok(()) => drop(within(&*self.clock, WRITE_PAUSE, self.write_marker_now.notified()).await),
+                Err(error) => {
+                    let queue = self.driver.queue_name();
+                    tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot store attempts; trying again");
+                    self.clock.sleep(pause_after(&error)).await;
+                }
+            }
+        }
+    }
+
+    async fn write_changes(&self) -> Result<()> {
+        let _guard = self.marker_access.lock().await;
+        let (changes, now) = (self.with(|state| state.marker.changes().clone()), self.clock.wall());
+        let edit = |stored: &[_]| edit(stored, &changes, now);
+        self.call("store retries", || self.driver.edit_retry_marker(&edit)).await?;
+        self.with(|state| state.marker.confirm(&changes));
+        Ok(())
+    }
+
+    /// Warns once if the marker cannot be written while a message keeps failing. An outage has its own warning.
+    fn warn_about_marker(&self, State { marker, .. }: &mut State<D::Token>) {
+        if let Some(error) = &marker.failure
+            && marker.has_repeated_failure
+            && !(is_unreachable(error) || matches!(error.kind(), ErrorKind::Closed | ErrorKind::Unconfirmed))
+            && !replace(&mut marker.has_warned, true)
+        {
+            tracing::warn!(
+                target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)),
+                "a restart would begin the attempts of a failing message again, because they cannot be stored (no \
+                 message is lost); fix the cause, which is often a missing permission"
+            );
+        }
+    }
+
+    /// Waits briefly until the broker has all changes, unless it refuses them.
+    pub(super) async fn flush_marker(&self) {
+        let is_done = || {
+            self.with(|state| {
+                state.marker.changes().is_empty() || state.marker.failure.is_some() || state.is_closing()
+            })
+        };
+        if is_done() {
+            return;
+        }
+        let flushed = async {
+            loop {
+                let progressed = self.progressed.notified();
+                if is_done() {
+                    return;
+                }
+                self.write_marker_now.notify_one();
+                progressed.await;
+            }
+        };
+        Box::pin(within(&*self.clock, FLUSH_LIMIT, flushed)).await;
+    }
+}
+
+fn pause_after(error: &Error) -> Duration {
+    if error.is_for_missing_permission() { REFUSAL_PAUSE } else { FAILURE_PAUSE }
+}
