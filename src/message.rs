@@ -53,7 +53,7 @@ pub(crate) use expiration::{cannot_expire, refuse_expiration, withheld_expiratio
 pub(crate) use id::Identity;
 pub(crate) use random_id::RandomIds;
 pub(crate) use recent::RecentMessages;
-pub(crate) use requests::{DIRECT_REPLY_TO, is_reply_address};
+pub(crate) use requests::{DIRECT_REPLY_TO, is_reply_address, split_reply_address};
 
 /// A message: its id, body, headers and properties, and how it was delivered.
 ///

@@ -6,7 +6,7 @@ use super::exchanges::{check_exchange, unroutable};
 use super::refusals::cannot_request;
 use super::{Broker, Routed, name_queue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, Route};
+use crate::message::{Message, Route, split_reply_address};
 use crate::queue::check_name;
 
 const REQUEST: &str = "request";
@@ -113,6 +113,8 @@ impl Broker {
     /// The reply gets the correlation id of the request, or else its id. It is dropped if the request has no
     /// [`reply_to`](Message::reply_to), or if its caller has gone.
     ///
+    /// The address names a queue. If there is no such queue, it can also be `exchange/key` or `/queue`, as in Spring AMQP.
+    ///
     /// # Errors
     ///
     /// The errors of [`publish`](Self::publish), except `Unroutable`. `Unsupported` on brokers without
@@ -120,16 +122,45 @@ impl Broker {
     pub async fn reply(&self, request: &Message, reply: impl Into<Message>) -> Result<()> {
         let Some(address) = request.reply_to() else { return Ok(()) };
         self.check_requests("reply")?;
-        match self.publish(address, reply.into().into_reply_to(request)).await {
-            // The queue has ended with its caller, so a retry would not help.
-            Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
-            published => published,
+        let reply = reply.into().into_reply_to(request);
+        let published = match split_reply_address(address) {
+            None => self.publish(address, reply).await,
+            // Boxed, because each reply would otherwise have room for it.
+            Some(route) => Box::pin(self.reply_to_queue_or_route(address, route, reply)).await,
+        };
+        // A retry would not help.
+        published.or_else(|error| if has_caller_gone(&error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Sends a reply to the queue with this address as its name, or else along the route that the address spells.
+    async fn reply_to_queue_or_route(
+        &self,
+        address: &str,
+        (exchange, key): (&str, &str),
+        reply: Message,
+    ) -> Result<()> {
+        let Err(of_queue) = self.publish(address, reply.clone()).await else { return Ok(()) };
+        // The user may be limited to the exchange, and an address can be too long for the name of a queue.
+        let is_barred = of_queue.is_for_missing_permission() || of_queue.kind() == ErrorKind::Invalid;
+        if !is_barred && !has_caller_gone(&of_queue) {
+            return Err(of_queue);
         }
+        let routed = match exchange {
+            "" => self.publish(key, reply).await,
+            _ => self.publish_to(exchange, key, reply).await,
+        };
+        // After a refusal, the queue may exist.
+        routed.map_err(|error| if has_caller_gone(&error) { of_queue } else { error })
     }
 
     fn check_requests(&self, operation: &'static str) -> Result<()> {
         if self.0.facts.has_requests { Ok(()) } else { Err(cannot_request(operation)) }
     }
+}
+
+/// Returns true if the queue or the exchange for a reply does not exist. A connect does not find a virtual host.
+fn has_caller_gone(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound) && error.operation() != "connect"
 }
 
 fn no_reply(timeout: Duration) -> Error {

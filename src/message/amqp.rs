@@ -31,7 +31,7 @@ pub struct Properties {
     pub kind: Option<String>,
     /// The program that published the message. AMQP 1.0 calls it `group-id`.
     pub app_id: Option<String>,
-    /// The queue for the reply.
+    /// The [address](crate::Broker::reply) for the reply.
     pub reply_to: Option<String>,
     /// The priority. One from [`Message::with_priority`] takes precedence when publishing.
     pub priority: Option<u8>,

@@ -12,6 +12,22 @@ pub(crate) fn is_reply_address(name: &str) -> bool {
     name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|caller| caller.starts_with('.'))
 }
 
+/// Reads a reply address as Spring AMQP writes it, and returns the exchange and the routing key. `None` for a plain name.
+///
+/// The forms are `exchange/key`, `exchange/`, `/queue`, and each of them after a type such as `direct://`:
+/// <https://docs.spring.io/spring-amqp/api/org/springframework/amqp/core/Address.html>.
+pub(crate) fn split_reply_address(address: &str) -> Option<(&str, &str)> {
+    // The broker's own address has Base64 in it.
+    if is_reply_address(address) {
+        return None;
+    }
+    let parts = match address.rsplit_once("://") {
+        Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
+        None => address.split_once('/')?,
+    };
+    (parts != ("", "")).then_some(parts)
+}
+
 impl Message {
     /// Gives the message a correlation id that no other call has. Its own one moves to a header.
     pub(crate) fn into_request(self) -> Self {

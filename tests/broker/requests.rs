@@ -164,3 +164,38 @@ async fn only_rabbitmq_over_its_first_protocol_has_requests() {
         assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("amqp://"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_reply_reaches_each_address_of_spring_and_a_queue_with_that_name_comes_first() {
+    let broker = MemoryBroker::new().like("rabbitmq").unwrap().broker();
+    for (queue, key) in [("shop", "shop"), ("nested", "eu/shop"), ("keyless", ""), ("replies/own", "unused")]
+    {
+        broker.create_queue(queue).await.unwrap();
+        broker.bind(queue, "replies", key).await.unwrap();
+    }
+    broker.bind("shop", "replies", "own").await.unwrap();
+    for (address, expected) in [
+        ("replies/shop", Some("shop")),
+        ("replies/eu/shop", Some("nested")),
+        ("replies/", Some("keyless")),
+        ("/shop", Some("shop")),
+        ("direct://replies/shop", Some("shop")),
+        ("direct:///shop", Some("shop")),
+        ("replies/own", Some("replies/own")),
+        ("/replies/own", Some("replies/own")),
+        ("replies/gone", None),
+        ("gone/shop", None),
+        ("/gone", None),
+        ("/", None),
+    ] {
+        broker.reply(&Message::new("").with_reply_to(address), "4").await.unwrap();
+        for queue in ["shop", "nested", "keyless", "replies/own"] {
+            let replies = broker.browse(queue, 1_000).await.unwrap().len();
+            assert_eq!(replies, usize::from(expected == Some(queue)), "{address} in {queue}");
+        }
+        if let Some(queue) = expected {
+            let source = broker.source(queue).await.unwrap();
+            source.ack(receive(&source).await.receipt).await.unwrap();
+        }
+    }
+}

@@ -372,7 +372,7 @@ fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
         ErrorKind::Invalid | ErrorKind::NotFound => known,
         // The broker closes the channel of a message that is too large.
         ErrorKind::Refused if size >= LARGE => known.with_transient(false),
-        _ if is_forbidden(error) && !is_for_another_key => known,
+        _ if is_forbidden(error) && !is_for_another_key => known.for_missing_permission(),
         ErrorKind::Disconnected => known,
         // Another message has ended the channel.
         _ => Error::new(ErrorKind::Disconnected, "publish")

@@ -10,8 +10,8 @@ use windlass::topology::{BindingSpec, ExchangeSpec, QueueSpec, Topology};
 use windlass::{Broker, ConsumerHandle, Context, Error, ErrorKind, Message, QueueConsumer, Result};
 
 use crate::recovery::Site;
-use crate::support::rabbit::pika;
-use crate::support::{LIMIT, Proxy, receive};
+use crate::support::rabbit::{Raw, pika};
+use crate::support::{LIMIT, Proxy, receive, until_some};
 use crate::{broker_with, until_ready};
 
 async fn square(number: u64, context: Context) -> Result<()> {
@@ -143,6 +143,65 @@ async fn a_request_is_acked_only_if_its_reply_is_confirmed_or_its_caller_has_gon
     let worker = consumer.retry_policy(RetryPolicy::delays([])).start().unwrap();
     assert_eq!(receive(&broker.source("squares.dlq").await.unwrap()).await.message.id(), "full");
     assert_eq!(worker.stop().await.stats.acked, 1);
+}
+
+/// Binds `shop` to the exchange `replies`, also for the key that is in the name of the queue `replies/own`.
+async fn declare_replies(broker: &Broker) {
+    let mut topology = Topology::new().exchange(ExchangeSpec::direct("replies"));
+    for queue in ["shop", "replies/own"] {
+        topology = topology.queue(QueueSpec::classic(queue));
+    }
+    for key in ["shop", "own", ""] {
+        topology = topology.binding(BindingSpec::queue("shop", "replies", key));
+    }
+    broker.declare(&topology).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_handler_replies_to_each_address_of_spring() {
+    let (node, broker) = broker_with("squares").await;
+    declare_replies(&broker).await;
+    let (raw, _worker) = (Raw::connect(&node.uri()).await, serve(&broker).await);
+    for (address, queue) in [
+        ("replies/shop", "shop"),
+        ("replies/", "shop"),
+        ("/shop", "shop"),
+        ("direct://replies/shop", "shop"),
+        ("replies/own", "replies/own"),
+    ] {
+        broker.publish("squares", Message::new("7").with_id(address).with_reply_to(address)).await.unwrap();
+        let reply = until_some(address, async || raw.get(queue).await).await;
+        assert_eq!(reply.properties.correlation_id().as_ref().map(|id| id.as_str()), Some(address));
+    }
+    for gone in ["replies/gone", "gone/shop", "amq.rabbitmq.reply-to.g1h2/AA+x.y/z=="] {
+        broker.reply(&Message::new("").with_reply_to(gone), "").await.unwrap();
+    }
+    assert_eq!(raw.count("shop").await, Some((0, 0)));
+}
+
+#[tokio::test]
+async fn a_reply_needs_only_the_permission_for_its_exchange_and_fails_without_it() {
+    let (node, broker) = broker_with("squares").await;
+    declare_replies(&broker).await;
+    let connect = async |user, write| {
+        let uri = node.uri_of(user, ["", write, ""]).await;
+        windlass::open(&format!("{uri}?publish_timeout_ms=60000")).await.unwrap()
+    };
+    let reply =
+        async |worker: &Broker, address| worker.reply(&Message::new("").with_reply_to(address), "").await;
+
+    let worker = connect("to-exchange", "^replies$").await;
+    for replied in join_all((0..50).map(|_| reply(&worker, "replies/shop"))).await {
+        replied.unwrap();
+    }
+    until_ready(&broker, "shop", 50).await;
+    // A queue may have this name.
+    assert_eq!(reply(&worker, "replies/other").await.unwrap_err().kind(), ErrorKind::Refused);
+
+    let worker = connect("to-queues", "^amq.default$").await;
+    assert_eq!(reply(&worker, "replies/shop").await.unwrap_err().kind(), ErrorKind::Refused);
+    reply(&worker, "replies/own").await.unwrap();
+    reply(&worker, "amq.rabbitmq.reply-to.g1h2/AA+x.y/z==").await.unwrap();
 }
 
 #[tokio::test]
