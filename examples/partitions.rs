@@ -132,7 +132,7 @@ async fn book(entry: Entry, context: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter("info,lapin=off").with_writer(std::io::stderr).init();
     let broker = windlass::open(&std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".into())).await?;
     create_partitions(&broker).await?;
     for number in 0..120 {

@@ -38,7 +38,7 @@ async fn bill(invoice: Invoice, attempt: u32) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter("info,lapin=off").with_writer(std::io::stderr).init();
     let url = std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".to_owned());
     let broker = windlass::open(&url).await?;
     broker.create_queue("invoices").await?;

@@ -37,7 +37,7 @@ async fn ship(order: Order, context: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter("info,lapin=off").with_writer(std::io::stderr).init();
     let default = if cfg!(feature = "sqlite") { "sqlite://queue.db" } else { "memory:" };
     let url = std::env::var("BROKER_URL").unwrap_or_else(|_| default.to_owned());
     let broker = windlass::open(&url).await?;

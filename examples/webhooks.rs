@@ -100,7 +100,7 @@ impl Client for Printer {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter("info,lapin=off").with_writer(std::io::stderr).init();
     let broker = windlass::open(&std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".into())).await?;
     let (consumer, routes) = serve(&broker, Arc::new(Printer)).await?;
     let webhook = Webhook { url: "https://acme.example/hooks".into(), body: "paid".into() };

@@ -29,7 +29,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
-//!     tracing_subscriber::fmt().init(); // logs retries, dead letters and outages
+//!     tracing_subscriber::fmt().with_env_filter("info,lapin=off").init(); // retries, dead letters, outages
 //!
 //!     // Or amqp://, kafka://, nats://, postgres://, redis://, bullmq:// or sqs://
 //!     let broker = windlass::open("sqlite://queue.db").await?;

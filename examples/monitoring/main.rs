@@ -38,7 +38,7 @@ async fn publish(broker: &Broker) -> windlass::Result<()> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter("info,lapin=off").with_writer(std::io::stderr).init();
     // Without buckets, this exporter writes summaries, which cannot be added up over several instances.
     let exporter = PrometheusBuilder::new()
         .set_buckets(&SECONDS_BUCKETS)?

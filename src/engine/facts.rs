@@ -61,6 +61,8 @@ pub struct SourceFacts {
     pub(crate) retry_limits: RetryLimits,
     /// True if each request is billed or has a quota, so that full batches matter more than quick acks.
     pub(crate) has_costly_requests: bool,
+    /// True while a recent warning about the connection explains why the broker is unreachable.
+    pub(crate) is_outage_logged: bool,
 }
 
 impl SourceFacts {
@@ -84,6 +86,7 @@ impl SourceFacts {
             has_single_consumer: false,
             retry_limits: RetryLimits::NONE,
             has_costly_requests: false,
+            is_outage_logged: false,
         }
     }
 }

@@ -73,12 +73,13 @@ impl Recovery {
         self.fault(call).filter(|fault| now < after(fault.at, FAULT_LIMIT)).map(|fault| &fault.error)
     }
 
-    /// Returns true if the failure that is about to be recorded must be logged: once for each run of failures.
-    pub(super) fn takes_warning(&mut self, call: Call, now: Instant) -> bool {
+    /// Returns true if the failure that is about to be recorded must be logged: once for each run of failures, as soon
+    /// as no other warning explains them.
+    pub(super) fn takes_warning(&mut self, call: Call, is_explained: bool, now: Instant) -> bool {
         if self.recent_error(call, now).is_none() {
             self.alarms[call as usize].clear();
         }
-        self.alarms[call as usize].raise(now)
+        !is_explained && self.alarms[call as usize].raise(now)
     }
 
     pub(super) fn succeed(&mut self, call: Call) {

@@ -248,7 +248,10 @@ impl<D: Driver> Shared<D> {
     pub(super) fn record(self: &Arc<Self>, state: &mut Locked<'_, D>, call: Call, error: &Error) -> Instant {
         let now = self.clock.now();
         let is_fetch = matches!(call, Call::Fetch);
-        if state.recovery.takes_warning(call, now) && (!is_fetch || self.driver.claims_warning(error)) {
+        let is_explained = is_fetch && is_unreachable(error) && self.driver.facts().is_outage_logged;
+        if state.recovery.takes_warning(call, is_explained, now)
+            && (!is_fetch || self.driver.claims_warning(error))
+        {
             let text = match call {
                 Call::Fetch => "cannot receive messages; retrying",
                 Call::Settle => {

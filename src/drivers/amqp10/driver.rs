@@ -359,6 +359,7 @@ impl Driver for Amqp10Driver {
             retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
             looks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
+            is_outage_logged: server.dialer.has_just_warned(),
             ..usual
         }
     }

@@ -4,16 +4,20 @@ use std::error::Error as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::endpoint::{Endpoint, OnEvent};
 use super::first_connect::FirstConnect;
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::{Address, invalid};
+
+/// The time for which the warning about a lost connection stands for the whole outage.
+const SHORT_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Logs an event of the connection with this purpose.
 pub(crate) type Log = fn(&ConnectionEvent, &'static str);
@@ -52,6 +56,8 @@ pub(crate) struct Dialer {
     has_started: AtomicBool,
     lost_connections: AtomicU64,
     has_lost: Notify,
+    /// The time of the last warning about a lost connection, unless a connect has succeeded since.
+    warned_at: Mutex<Option<Instant>>,
 }
 
 impl Dialer {
@@ -64,6 +70,7 @@ impl Dialer {
             has_started: AtomicBool::new(false),
             lost_connections: AtomicU64::new(0),
             has_lost: Notify::new(),
+            warned_at: Mutex::default(),
         })
     }
 
@@ -137,6 +144,29 @@ impl Dialer {
         self.lost_connections.load(Ordering::Relaxed)
     }
 
+    /// Returns true if a warning has just reported an outage, so that its consequences need none.
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+    pub(crate) fn has_just_warned(&self) -> bool {
+        is_recent(*self.warned_at.lock())
+    }
+
+    /// Logs an event. An outage ends all connections at once, so only the first of them gets a warning.
+    fn log_event(&self, event: &ConnectionEvent, purpose: &'static str) {
+        let mut warned_at = self.warned_at.lock();
+        let is_repeated = matches!(event, ConnectionEvent::Lost { .. }) && is_recent(*warned_at);
+        match event {
+            ConnectionEvent::Lost { .. } if !is_repeated => *warned_at = Some(SystemClock.now()),
+            ConnectionEvent::Connected { .. } => *warned_at = None,
+            _ => {}
+        }
+        drop(warned_at);
+        if is_repeated {
+            tracing::debug!(target: "windlass::connection", purpose, "{}", Escaped(event));
+        } else {
+            (self.log)(event, purpose);
+        }
+    }
+
     /// Returns once a connection has been lost since the last return. For a single waiter.
     #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
     pub(crate) async fn next_loss(&self) {
@@ -149,6 +179,10 @@ impl Dialer {
         watch.report(ConnectionEvent::Connected { host: host.to_string() });
         watch
     }
+}
+
+fn is_recent(warned_at: Option<Instant>) -> bool {
+    warned_at.is_some_and(|time| SystemClock.now() < after(time, SHORT_OUTAGE))
 }
 
 /// Returns one error with the reason of each host.
@@ -182,7 +216,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn report(&self, event: ConnectionEvent) {
-        (self.dialer.log)(&event, self.purpose);
+        self.dialer.log_event(&event, self.purpose);
         if let Some(on_event) = &self.dialer.on_event {
             on_event(event);
         }

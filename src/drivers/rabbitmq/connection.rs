@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, StreamExt};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::channel::{ANSWER_LIMIT, Channel};
 use super::config::Config;
-use super::errors::classify;
+use super::errors::{classify, is_outage};
 use super::login::{GetConfig, encryption, log_in, settings};
 use super::peer::Peer;
 use super::renewal::Renewal;
@@ -47,6 +47,8 @@ pub(super) struct Open {
     /// New channels need a new connection. This one closes with its last channel.
     is_retired: AtomicBool,
     watch: Watch,
+    /// Cancelled when the end of the connection has been reported.
+    ended: CancellationToken,
     _events: AbortOnDropHandle<()>,
 }
 
@@ -94,6 +96,11 @@ impl Connection {
     /// Returns the number of connections that the broker has lost, also those for other purposes.
     pub(super) fn lost_connections(&self) -> u64 {
         self.dialer.lost_connections()
+    }
+
+    /// See [`Dialer::has_just_warned`].
+    pub(super) fn has_just_warned(&self) -> bool {
+        self.dialer.has_just_warned()
     }
 
     /// Returns the other hosts in the settings of the open connection.
@@ -197,7 +204,12 @@ impl Connection {
 
 impl Open {
     async fn channel(&self) -> Result<Channel> {
-        Channel::open(&self.connection, &self.peer, &self.host, self.renewal.clone()).await
+        let opened = Channel::open(&self.connection, &self.peer, &self.host, self.renewal.clone()).await;
+        if opened.as_ref().is_err_and(is_outage) {
+            // lapin fails commands a moment before it reports the cause. Until then, a retry would get this connection again.
+            within(&SystemClock, CLOSE_LIMIT, self.ended.cancelled()).await;
+        }
+        opened
     }
 
     pub(super) fn is_rabbitmq(&self) -> bool {
@@ -230,7 +242,8 @@ impl Open {
         };
         let ((connection, peer), host) = connecting.await?;
         let watch = dialer.connected(purpose, &host);
-        let events = report(connection.events_listener(), watch.clone());
+        let ended = CancellationToken::new();
+        let events = report(connection.events_listener(), watch.clone(), ended.clone().drop_guard());
         let _events = AbortOnDropHandle::new(tokio::spawn(events));
         let connection = Arc::new(connection);
         Ok(Self {
@@ -242,6 +255,7 @@ impl Open {
             peer,
             is_retired: AtomicBool::new(false),
             watch,
+            ended,
             _events,
         })
     }
@@ -257,7 +271,7 @@ impl Drop for Open {
 }
 
 /// Reports the events of a connection until it ends.
-async fn report(events: impl futures::Stream<Item = lapin::Event>, watch: Watch) {
+async fn report(events: impl futures::Stream<Item = lapin::Event>, watch: Watch, _ended: DropGuard) {
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
         match event {

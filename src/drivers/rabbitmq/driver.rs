@@ -245,6 +245,7 @@ impl Driver for RabbitDriver {
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
             looks: !is_subscriber,
             lost_connections: self.client.consuming.lost_connections(),
+            is_outage_logged: self.client.consuming.has_just_warned(),
             ..facts
         }
     }

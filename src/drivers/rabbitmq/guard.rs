@@ -7,14 +7,14 @@
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
 use async_compat::Compat;
 use async_rs::traits::Reactor;
 use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
-use futures::io::{AsyncRead, AsyncWrite};
+use futures::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::network::socket::Socket;
 
@@ -23,6 +23,9 @@ const PIECE: usize = 64 * 1_024;
 
 /// The size of a frame header: type, channel and length.
 const HEAD: usize = 7;
+
+/// The first bytes that a client sends.
+const PROTOCOL_HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 
 /// The nesting limit. Deeper lists and tables become bytes.
 const DEEPEST: usize = 60;
@@ -138,13 +141,26 @@ pub(super) struct Guarded<S> {
     whole: usize,
     /// The end of the bytes that lapin has.
     given: usize,
+    /// The number of bytes that were sent before lapin has written them.
+    sent_ahead: usize,
+    /// The read that waits for lapin to write them. It would refuse an earlier answer.
+    early_read: Option<Waker>,
     /// Sees each repaired method frame, and may change it. Returns false to hide the frame from lapin.
     filter: Option<Filter>,
 }
 
 impl<S> Guarded<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, read: vec![0; 2 * PIECE], filled: 0, whole: 0, given: 0, filter: None }
+        Self {
+            stream,
+            read: vec![0; 2 * PIECE],
+            filled: 0,
+            whole: 0,
+            given: 0,
+            sent_ahead: 0,
+            early_read: None,
+            filter: None,
+        }
     }
 
     pub(super) fn with_filter(self, filter: impl Fn(&mut [u8]) -> bool + Send + Sync + 'static) -> Self {
@@ -171,9 +187,31 @@ impl<S> Guarded<S> {
     }
 }
 
+impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
+    /// Sends the protocol header in the place of lapin, and waits until the broker begins to answer.
+    ///
+    /// While the broker is down, a load balancer or a container's port accepts each connection, and closes it. lapin would
+    /// log four errors for each.
+    pub(super) async fn await_greeting(&mut self) -> io::Result<()> {
+        self.stream.write_all(PROTOCOL_HEADER).await?;
+        self.stream.flush().await?;
+        self.sent_ahead = PROTOCOL_HEADER.len();
+        self.filled = self.stream.read(&mut self.read).await?;
+        if self.filled == 0 {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        self.frames();
+        Ok(())
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        if this.sent_ahead > 0 {
+            this.early_read = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
         while this.given == this.whole {
             this.read.copy_within(this.given..this.filled, 0);
             this.filled -= this.given;
@@ -198,6 +236,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.sent_ahead > 0 {
+            let skipped = bytes.len().min(self.sent_ahead);
+            self.sent_ahead -= skipped;
+            self.early_read.take().into_iter().for_each(Waker::wake);
+            return Poll::Ready(Ok(skipped));
+        }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -206,6 +250,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.sent_ahead > 0
+            && let Some(first) = bytes.iter().find(|slice| !slice.is_empty())
+        {
+            return self.poll_write(cx, first);
+        }
         Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
     }
 
@@ -275,6 +324,22 @@ mod tests {
         let mut frame = frame(entries);
         repair(&mut frame).expect("valid AMQP");
         frame
+    }
+
+    #[test]
+    fn lapin_gets_the_greeting_only_after_its_protocol_header_which_is_sent_once() {
+        use futures::FutureExt;
+        use futures::io::Cursor;
+
+        // The protocol header overwrites the zeros, and the greeting follows it.
+        let greeting = frame(b"");
+        let mut stream = Guarded::new(Cursor::new([&[0; 8][..], &greeting].concat()));
+        stream.await_greeting().now_or_never().unwrap().unwrap();
+        let mut read = vec![0; greeting.len()];
+        assert!(stream.read(&mut read).now_or_never().is_none());
+        stream.write_all(PROTOCOL_HEADER).now_or_never().unwrap().unwrap();
+        stream.read_exact(&mut read).now_or_never().unwrap().unwrap();
+        assert_eq!((&read, stream.stream.into_inner()), (&greeting, [PROTOCOL_HEADER, &greeting].concat()));
     }
 
     #[test]

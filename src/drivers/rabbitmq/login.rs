@@ -44,10 +44,15 @@ pub(super) async fn log_in(
     host: Address,
     purpose: &str,
 ) -> Result<(lapin::Connection, Arc<Peer>)> {
-    // lapin takes a function that opens a stream, and calls it once.
     let (socket, peer) = (socket::open(&host, tls).await?, Arc::<Peer>::default());
     let reader = Arc::clone(&peer);
-    let stream = Guarded::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
+    let mut stream = Guarded::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
+    let explain = |error: lapin::Error| {
+        let known = tls::explain(&error).or_else(|| refuse_mechanism(config, &peer.mechanisms()?));
+        known.unwrap_or_else(|| explain_handshake(config, &peer, &error))
+    };
+    stream.await_greeting().await.map_err(|error| explain(error.into()))?;
+    // lapin takes a function that opens a stream, and calls it once.
     let stream = Mutex::new(Some(stream));
     let dial = async move |_, _| {
         let stream = stream.lock().take();
@@ -71,11 +76,7 @@ pub(super) async fn log_in(
         .with_client_property("product".into(), "windlass".into())
         .with_client_property("version".into(), env!("CARGO_PKG_VERSION").into());
     let connected = lapin::Connection::connector(uri, guard::runtime(), dial, properties).await;
-    let connection = connected.map_err(|error| {
-        let known = tls::explain(&error).or_else(|| refuse_mechanism(config, &peer.mechanisms()?));
-        known.unwrap_or_else(|| explain_handshake(config, &peer, &error))
-    })?;
-    Ok((connection, peer))
+    Ok((connected.map_err(explain)?, peer))
 }
 
 /// Maps an error of the handshake. Adds the likely cause if the broker has given none.

@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::LOG;
 use super::acks::{Acks, Burst};
 use super::channel::Channel;
-use super::errors::classify;
+use super::errors::{classify, is_outage};
 use super::last_deliveries::LastDeliveries;
 use super::log_growth::LogGrowth;
 use super::message::{broker_count, received};
@@ -546,7 +546,8 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         // The engine subscribes again without an error, so only this line has the broker's reason.
         let messages = self.acks.unsettled.len();
-        if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
+        // A lost connection has its own warning.
+        if let Some(error) = self.collect().filter(|error| messages > 0 && !is_outage(error)).cloned() {
             let error = Chain(&error);
             let advice = match self.has_timed_out() {
                 true => "; if handlers need longer, raise the broker's `consumer_timeout`",

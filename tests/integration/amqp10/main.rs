@@ -17,6 +17,8 @@ mod faults;
 mod foreign;
 mod ledger;
 mod mixed;
+#[path = "../rabbitmq/outage_log.rs"]
+mod outage_log;
 mod permissions;
 mod priorities;
 mod producers;

@@ -32,6 +32,7 @@ mod messages;
 mod mixed;
 mod network;
 mod oauth;
+mod outage_log;
 mod permissions;
 mod plans;
 mod poison;

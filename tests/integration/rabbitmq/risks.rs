@@ -198,7 +198,7 @@ async fn each_outage_gets_one_warning_for_all_sources() {
             let cannot_connect = async || matches!(source.health(), Health::NotReady { reason } if reason.starts_with("connect"));
             until("the source has failed to connect", cannot_connect).await;
         }
-        assert_eq!(logs.count("cannot receive messages"), outages, "{}", logs.text());
+        assert_eq!(logs.count("WARN"), outages, "{}", logs.text());
         proxy.refuse(false).await;
         for (.., source) in &queues {
             until("the source has recovered", async || source.health() == Health::Ready).await;
