@@ -49,6 +49,7 @@ mod retry_marker;
 mod settle;
 mod shared;
 mod state;
+mod surplus;
 mod sweep;
 
 use std::fmt;
@@ -64,6 +65,7 @@ pub use looks::{Findings, Look};
 pub use retries::{RetryStore, WaitingRetry};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
+pub(crate) use surplus::SortedQueue;
 
 use self::recovery::Call;
 use self::reply::first_error;

@@ -51,6 +51,7 @@ pub use trace::{Propagation, RawContext};
 pub(crate) use expiration::limit_deadline;
 pub(crate) use expiration::{cannot_expire, refuse_expiration, withheld_expiration};
 pub(crate) use id::Identity;
+pub(crate) use priority::PriorityScale;
 pub(crate) use random_id::RandomIds;
 pub(crate) use recent::RecentMessages;
 pub(crate) use requests::{DIRECT_REPLY_TO, is_reply_address, split_reply_address};
@@ -84,6 +85,8 @@ pub struct Message {
     returns: Option<u8>,
     /// True if the memory broker has put the message back.
     was_put_back: bool,
+    /// True if the program has called [`with_priority`](Self::with_priority), and so does not only pass a priority on.
+    has_own_priority: bool,
     id_origin: IdOrigin,
 }
 
@@ -175,6 +178,7 @@ impl Message {
             crash_facts: CrashFacts::default(),
             returns: None,
             was_put_back: false,
+            has_own_priority: false,
             id_origin: IdOrigin::Stored,
         }
     }
@@ -464,6 +468,7 @@ impl Message {
             crash_facts: CrashFacts::default(),
             returns: None,
             was_put_back: false,
+            has_own_priority: false,
             id_origin: IdOrigin::Stored,
         };
         if !sent.is_copy() && sent.last_error().is_none() {

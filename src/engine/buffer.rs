@@ -1,5 +1,6 @@
 //! Holds the deliveries of a source, from their fetch until their settlement starts.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::time::Instant;
@@ -143,6 +144,21 @@ impl<T> Buffer<T> {
             let place = self.ready.partition_point(|(other, _)| other.number() < receipt.number());
             self.ready.insert(place, (receipt, slot));
         }
+    }
+
+    /// Puts the ready messages with a higher level first. Returns true if one has overtaken another.
+    pub(super) fn sort(&mut self, level_of: impl Fn(&Message) -> u8) -> bool {
+        if self.waiting().is_sorted_by_key(|held| Reverse(level_of(&held.message))) {
+            return false;
+        }
+        let mut slots = Vec::from_iter(self.ready.drain(..).map(|(_, slot)| slot));
+        slots.sort_by_cached_key(|slot| Reverse(level_of(&self.held[*slot].message)));
+        // The first message stands for the longest wait.
+        for pair in slots.windows(2).rev() {
+            self.held[pair[0]].since = self.held[pair[0]].since.min(self.held[pair[1]].since);
+        }
+        self.ready.extend(slots.into_iter().map(|slot| (Receipt::new(), slot)));
+        true
     }
 
     /// Removes a message in flight.

@@ -243,6 +243,15 @@ pub struct Credit {
     pub count: usize,
     /// The limits of the source, for a driver that buffers messages itself, or lets the broker push more than `count`.
     pub limits: Prefetch,
+    /// Replaces `count` for a [probe](super::surplus): the driver keeps all that was pushed, and lets the broker push this many more.
+    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
+    pub(crate) further: Option<usize>,
+}
+
+impl Credit {
+    pub(crate) fn new(count: usize, limits: Prefetch) -> Self {
+        Self { count, limits, further: None }
+    }
 }
 
 /// An operation on one delivery.

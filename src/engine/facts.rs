@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::retries::RetryStore;
+use super::surplus::SortedQueue;
 use crate::error::Error;
 use crate::source::{Capabilities, KeyFacts, RetryLimits};
 
@@ -63,6 +64,8 @@ pub struct SourceFacts {
     pub(crate) has_costly_requests: bool,
     /// True while a recent warning about the connection explains why the broker is unreachable.
     pub(crate) is_outage_logged: bool,
+    /// Set if the queue sorts by priority, and only its own order is at stake.
+    pub(crate) sorted: Option<SortedQueue>,
 }
 
 impl SourceFacts {
@@ -87,6 +90,7 @@ impl SourceFacts {
             retry_limits: RetryLimits::NONE,
             has_costly_requests: false,
             is_outage_logged: false,
+            sorted: None,
         }
     }
 }

@@ -13,6 +13,7 @@ use super::facts::SourceFacts;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
+use super::surplus::{CHECK_INTERVAL, FEW};
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
@@ -30,6 +31,13 @@ impl<D: Driver> Shared<D> {
             self.start_fetching(state);
         }
         self.start_extra_fetches(state);
+    }
+
+    /// Plans again if the buffer lasts for longer than expected, because it may be a [surplus](super::surplus).
+    pub(super) fn check_for_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if state.buffer.ready() > FEW && after(state.pace.measured_at(), CHECK_INTERVAL) <= self.clock.now() {
+            self.start_fetching(state);
+        }
     }
 
     fn start_extra_fetches(self: &Arc<Self>, state: &mut Locked<'_, D>) {
@@ -147,7 +155,7 @@ impl<D: Driver> Shared<D> {
     /// Returns the next plan, or ends the fetching.
     fn next_plan(self: &Arc<Self>, last: Option<Plan>) -> Option<(Plan, Prefetch)> {
         self.with(|state| {
-            let plan = state.plan(last, self.clock.now());
+            let plan = state.plan(last, self.driver.facts().sorted, self.clock.now());
             if plan.is_none() {
                 state.is_fetching = false;
                 self.progressed.notify_waiters();
@@ -166,7 +174,8 @@ impl<D: Driver> Shared<D> {
         if plan == Plan::StopDeliveries {
             self.flush_marker().await;
         }
-        self.driver.prefetch(Credit { count: plan.window(), limits }).await?;
+        let further = if let Plan::Fetch { further, .. } = plan { further } else { None };
+        self.driver.prefetch(Credit { further, ..Credit::new(plan.window(), limits) }).await?;
         match plan {
             // The next fetch may have begun, and its messages would overtake those of this one.
             Plan::Fetch { .. } if self.clock.now() > deadline => Ok(Vec::new()),
@@ -280,9 +289,11 @@ impl<D: Driver> Shared<D> {
                 }
                 let message =
                     message.seeded_by(&*self.clock).with_attempt(attempt).with_received_at(received_at);
+                state.surplus.note_fetched(&message);
                 self.admit(state, store, (message, claim), now);
             }
         }
+        state.sort_surplus();
         self.start_reviews(state);
         self.watch_surplus(state, now);
         self.plan_look(state);

@@ -30,6 +30,9 @@ impl<D: Driver> Shared<D> {
             if taken.is_some() && state.runs_low() {
                 self.fetch_if_needed(state);
             }
+            if taken.is_some() && state.surplus.takes_check() {
+                self.check_for_surplus(state);
+            }
             Ok(taken)
         };
         // In a busy queue, the next message is already there.
@@ -103,10 +106,11 @@ impl<D: Driver> Shared<D> {
             if has_gap(state) {
                 return None;
             }
-            let State { buffer, crashes, pace, .. } = &mut **state;
+            let State { buffer, crashes, pace, surplus, .. } = &mut **state;
             let mut delivery = buffer.deliver(&may_start)?;
             crashes.note_delivery(&mut delivery.message, buffer);
             pace.count_received();
+            surplus.count_start();
             delivery.receipt.set_issuer(issuer);
             if reader.is_behind_wrapper {
                 delivery.receipt = self.guard(delivery.receipt);

@@ -15,6 +15,7 @@ use super::parallel::Parallel;
 use super::recovery::Recovery;
 use super::reply::Reply;
 use super::retry_marker::RetryMarker;
+use super::surplus::{Custody, FEW, SortedQueue, Surplus};
 use crate::error::Error;
 use crate::message::RecentMessages;
 use crate::source::Prefetch;
@@ -34,6 +35,7 @@ pub(super) struct State<T> {
     pub(super) releases: usize,
     pub(super) receivers: Receivers,
     pub(super) pace: Pace,
+    pub(super) surplus: Surplus,
     /// `None` if a requeue costs no attempt.
     pub(super) allowance: Option<Allowance>,
     pub(super) budget: Budget,
@@ -84,10 +86,11 @@ pub(super) struct Receivers {
     pub(super) have_overlapped: bool,
 }
 
-/// The next calls of the driver. `window` is the number of unsettled messages that the broker may push.
+/// The next calls of the driver. `window` is the number of unsettled messages that the broker may push, and
+/// [`further`](super::Credit::further) is set for a probe.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Plan {
-    Fetch { max: usize, bytes: usize, window: usize },
+    Fetch { max: usize, bytes: usize, window: usize, further: Option<usize> },
     SetWindow(usize),
     StopDeliveries,
 }
@@ -115,6 +118,7 @@ impl<T> State<T> {
             releases: 0,
             receivers: Receivers { count: 0, wanted: 0, left_at: now, have_overlapped: false },
             pace: Pace::new(prefetch_time, now),
+            surplus: Surplus::default(),
             allowance,
             budget: Budget::default(),
             buffer: Buffer::new(),
@@ -156,11 +160,12 @@ impl<T> State<T> {
 
     /// Returns the number of messages to buffer. An ordered source keeps them, so they lose no attempt.
     fn reserve(&self) -> usize {
+        let ahead = self.pace.ahead().min(self.surplus.max_ahead());
         match &self.allowance {
             Some(allowance) if !self.budget.limits.ordered => {
-                self.pace.ahead().min(allowance.get(self.buffer.in_flight()))
+                ahead.min(allowance.get(self.buffer.in_flight()))
             }
-            _ => self.pace.ahead(),
+            _ => ahead,
         }
     }
 
@@ -234,9 +239,57 @@ impl<T> State<T> {
         Some((max, self.budget.fetch_bytes(self.buffer.bytes(), max)))
     }
 
+    /// Returns true if the source must [hold a surplus](super::surplus), with the `pushed` messages of the driver.
+    ///
+    /// It begins just below the size at which a driver would requeue those. It lasts while a review's requeues are open,
+    /// because a window that counts them would get the messages back at once.
+    fn holds_surplus(&self, pushed: usize) -> bool {
+        let (ready, needed) = (self.buffer.ready(), FEW + self.buffer.in_flight() + self.receivers.wanted);
+        let is_large = ready + pushed > needed + self.pace.ahead() * 3;
+        match self.surplus.custody {
+            Custody::None => is_large,
+            Custody::Held => is_large || ready > self.reserve() || self.batches.settling() > needed,
+            Custody::Overdue => false,
+        }
+    }
+
+    /// Returns a fetch of all that was pushed and of the next messages of the queue, if one is due.
+    fn plan_probe(&mut self, pushed: usize) -> Option<(Plan, Prefetch)> {
+        if !self.surplus.is_probe_due() && pushed <= FEW {
+            return None;
+        }
+        let further = self.surplus.begin_fetch();
+        self.sort_surplus();
+        let max = self.parallel.begin(pushed + further);
+        let window = max + self.unsettled();
+        // The pushed messages are in memory anyway.
+        let plan = Plan::Fetch { max, bytes: usize::MAX, window, further: Some(further) };
+        Some((plan, self.budget.for_driver(window)))
+    }
+
+    pub(super) fn sort_surplus(&mut self) {
+        if let (Custody::Held, Some(scale)) = (self.surplus.custody, self.surplus.scale)
+            && self.buffer.sort(|message| scale.level_in_queue(message))
+        {
+            self.surplus.note_overtaking();
+        }
+    }
+
     /// Returns the plan that follows `last`, with the limits for the driver. `None` if there is nothing to do.
-    pub(super) fn plan(&mut self, last: Option<Plan>, now: Instant) -> Option<(Plan, Prefetch)> {
+    pub(super) fn plan(
+        &mut self,
+        last: Option<Plan>,
+        sorted: Option<SortedQueue>,
+        now: Instant,
+    ) -> Option<(Plan, Prefetch)> {
         self.pace.measure_if_outdated(now);
+        let sorted = sorted.filter(|_| !self.budget.limits.ordered);
+        self.surplus.scale = sorted.map(|queue| queue.scale);
+        if let Some(queue) = sorted.filter(|queue| self.may_fetch() && self.holds_surplus(queue.pushed)) {
+            self.surplus.custody = Custody::Held;
+            return self.plan_probe(queue.pushed);
+        }
+        self.surplus.custody = Custody::None;
         let max = if self.is_nearly_full() { 0 } else { self.fetch_size.limit(self.room()) };
         let window = (max + self.unsettled()).max(1);
         let plan = match (&self.phase, last) {
@@ -245,7 +298,9 @@ impl<T> State<T> {
             (Phase::Open, _) if max > 0 => {
                 let needed = self.receivers.count.saturating_sub(self.buffer.ready());
                 let max = self.parallel.begin(max);
-                Plan::Fetch { max, bytes: self.budget.fetch_bytes(self.buffer.bytes(), needed), window }
+                let bytes = self.budget.fetch_bytes(self.buffer.bytes(), needed);
+                self.surplus.begin_fetch();
+                Plan::Fetch { max, bytes, window, further: None }
             }
             // The window changes with each settlement, so following it would never end.
             (Phase::Open, Some(Plan::SetWindow(_))) => return None,

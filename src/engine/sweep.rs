@@ -9,6 +9,7 @@ use super::driver::{Action, Driver};
 use super::reply::Reply;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
+use super::surplus::Custody;
 use crate::clock::after;
 
 /// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short
@@ -210,6 +211,9 @@ impl<D: Driver> Shared<D> {
         if is_empty && !is_awaited && !state.is_released() && is_old(state.receivers.left_at) {
             drop(self.start_release(state));
         } else if is_stuck || is_old(state.pace.measured_at()) {
+            if state.surplus.custody == Custody::None {
+                state.surplus.custody = Custody::Overdue;
+            }
             self.start_fetching(state); // lowers the window of the broker
         }
         // The consumer renews the messages in flight. The next fetch that finds one, and the end of a wait, begin reviews again.

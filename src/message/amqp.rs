@@ -64,7 +64,8 @@ impl Properties {
         self
     }
 
-    /// Sets the priority, as [`Message::with_priority`] does.
+    /// Sets the priority as RabbitMQ's own number. Unlike [`Message::with_priority`], this can be 1 to 4 for a quorum queue of
+    /// RabbitMQ 4.3, in which 1 to 3 wait behind messages without a priority.
     #[must_use]
     #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
     pub fn with_priority(mut self, priority: u8) -> Self {

@@ -4,14 +4,35 @@ use super::amqp::Properties;
 use super::{HeaderValue, Message};
 use crate::error::{Error, ErrorKind, Result};
 
+/// The priorities that a queue tells apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PriorityScale {
+    pub(crate) lowest: u8,
+    /// The priority of a message without one.
+    pub(crate) default: u8,
+    pub(crate) highest: u8,
+}
+
+impl PriorityScale {
+    /// Returns the level for a priority, counted from 0. A higher level is delivered first.
+    pub(crate) fn level_of(self, priority: Option<u8>) -> u8 {
+        priority.unwrap_or(self.default).clamp(self.lowest, self.highest) - self.lowest
+    }
+
+    /// Returns the level that a received message had in its queue.
+    pub(crate) fn level_in_queue(self, message: &Message) -> u8 {
+        self.level_of(message.queued_priority().filter(|_| !message.is_in_outbox()))
+    }
+}
+
 impl Message {
     pub(crate) const PRIORITY: &str = "windlass-priority";
 
     /// Sets the [priority](crate::guide::publishing#priorities). Higher numbers are delivered first, and equal ones in
     /// the order of their publishes.
     ///
-    /// A message without a priority counts as 0, except in a quorum queue from RabbitMQ 4.0 on, where it counts as 4. So
-    /// give urgent messages 5 or more, and the program works on each broker that has priorities.
+    /// A message without a priority counts as 0. In a RabbitMQ quorum queue it counts as 4, so that queue refuses 1 to 4.
+    /// Give urgent messages 5 or more, and the program works on each broker that has priorities.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -30,7 +51,12 @@ impl Message {
     /// one above 0 fails with `Unsupported` if the broker or the queue would ignore it.
     #[must_use]
     pub fn with_priority(self, priority: u8) -> Self {
-        self.with_header(Self::PRIORITY, i64::from(priority))
+        Self { has_own_priority: true, ..self.with_header(Self::PRIORITY, i64::from(priority)) }
+    }
+
+    /// Returns true if the program has asked for this message to go before those without a priority.
+    pub(crate) fn has_own_priority(&self) -> bool {
+        self.has_own_priority
     }
 
     /// Returns the [priority](Self::with_priority), if the publisher has set one.

@@ -135,13 +135,31 @@ async fn a_quorum_queue_has_32_levels_and_counts_no_priority_as_4() {
         for (id, priority) in
             [("3", Some(3)), ("none", None), ("4", Some(4)), ("5", Some(5)), ("31", Some(31))]
         {
-            broker.publish("jobs", job(id, priority)).await.unwrap();
+            broker.publish("jobs", job(id, priority).as_sent()).await.unwrap();
         }
-        assert_eq!(
-            broker.publish("jobs", job("32", Some(32))).await.unwrap_err().kind(),
-            ErrorKind::Unsupported
-        );
+        for priority in [1, 2, 3, 4, 32] {
+            let error = broker.publish("jobs", job("refused", Some(priority))).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+        }
         assert_eq!(ids(&broker, "jobs").await, ["31", "5", "none", "4", "3"]);
+    }
+}
+
+#[tokio::test]
+async fn a_low_priority_from_another_broker_is_passed_on_to_a_quorum_queue() {
+    let (database, rabbit) = (like("postgres"), like("rabbitmq"));
+    let (from, to) = (Backlog::new(&database).await, Backlog::new(&rabbit).await);
+    from.publish(&[("low", Some(2))]).await;
+    let received = receive(&database.source(&from.queue).await.unwrap()).await.message;
+    rabbit.publish(&to.queue, received).await.unwrap();
+    to.drain(&[("low", Some(2))]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn urgent_messages_overtake_a_grown_prefetch() {
+    for (slow, urgent) in [(1, 1), (80, 1), (80, 200), (300, 1)] {
+        let first = Backlog::new(&like("rabbitmq")).await.jobs_before_urgent_ones(slow, urgent).await;
+        assert!(first <= 80, "{first} before {urgent} after {slow}");
     }
 }
 
@@ -277,4 +295,9 @@ async fn a_redrive_on_a_broker_without_priorities_has_a_caveat_only_for_urgent_d
         assert_eq!(plan.run().await.unwrap().done, 1);
         assert_eq!(logs.count(CAVEAT), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grown_prefetch_still_returns_to_the_queue_for_other_replicas() {
+    Backlog::new(&like("rabbitmq")).await.assert_surplus_returns().await;
 }

@@ -11,16 +11,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use futures::future::try_join_all;
+use tokio::sync::watch;
 use windlass::codec::Raw;
 use windlass::dead_letters::DeadLetters;
 use windlass::json_lines::{self, Import};
 use windlass::outbox::{Outbox, relay};
 use windlass::source::{Nack, Prefetch, SourceOptions};
 use windlass::transfer::Transfer;
-use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
 
 use super::keyed_cases::{Trial, keyed};
-use super::wait::{receive, until, until_some};
+use super::wait::{bounded, receive, until, until_some};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a broker.
 #[macro_export]
@@ -136,6 +138,58 @@ impl<'a> Backlog<'a> {
         self.publish(others).await;
         source.nack(delivery.receipt, nack).await.unwrap();
         source.close().await.unwrap();
+    }
+
+    /// Lets 8 workers handle 3,000 jobs that return at once, and then jobs of 200 ms, of which 40 start in a second.
+    ///
+    /// Returns when `slow` of those have started, with the numbers of slow and of urgent jobs that have started.
+    async fn slow_down(&self, slow: usize) -> (ConsumerHandle, watch::Receiver<(usize, usize)>) {
+        let publish = |body: &'static str| self.broker.publish(&self.queue, body);
+        for body in ["0", "200"] {
+            for _ in 0..6 {
+                try_join_all((0..500).map(|_| publish(body))).await.unwrap();
+            }
+        }
+        let (counts, mut started) = watch::channel((0, 0));
+        let work = move |millis: Option<u64>, context: Context| {
+            let (is_slow, is_urgent) = (millis == Some(200), context.message().id() == "urgent");
+            counts.send_modify(|(slow, urgent)| {
+                *slow += usize::from(is_slow);
+                *urgent += usize::from(is_urgent);
+            });
+            async move {
+                if is_slow || is_urgent {
+                    context.clock().sleep(Duration::from_millis(200)).await;
+                }
+                Ok::<_, HandlerError>(())
+            }
+        };
+        let source = self.broker.source(&self.queue).await.unwrap();
+        let consumer = QueueConsumer::new(source, work).max_concurrent(8).start().unwrap();
+        bounded("the jobs are slow", started.wait_for(|counts| counts.0 >= slow)).await.unwrap();
+        (consumer, started)
+    }
+
+    /// Checks that the consumer holds few messages 15 s after its jobs have become [slow](Self::slow_down).
+    pub async fn assert_surplus_returns(&self) {
+        let (consumer, started) = self.slow_down(600).await;
+        let ready = self.broker.stats(&self.queue).await.unwrap().ready as usize;
+        let held = 3_000_usize.saturating_sub(ready + started.borrow().0);
+        assert!(held <= 80, "{held}");
+        consumer.stop().await;
+    }
+
+    /// Publishes `urgent` jobs after `slow` [slow ones](Self::slow_down). Returns the number of others that then start before
+    /// the last urgent one.
+    pub async fn jobs_before_urgent_ones(&self, slow: usize, urgent: usize) -> usize {
+        let (consumer, mut started) = self.slow_down(slow).await;
+        let publish = |_| self.broker.publish(&self.queue, self.message(("urgent", Some(9))));
+        try_join_all((0..urgent).map(publish)).await.unwrap();
+        let before = started.borrow().0;
+        let all = bounded("the urgent jobs start", started.wait_for(|counts| counts.1 >= urgent));
+        let first = all.await.unwrap().0 - before;
+        consumer.stop().await;
+        first
     }
 
     /// Makes these jobs dead letters in their order, and returns the list of those.

@@ -45,7 +45,7 @@ pub(super) async fn scan<'a>(
         if extent.read() >= asked {
             asked = extent.read() + wanted;
         }
-        driver.prefetch(Credit { count: asked, limits }).await?;
+        driver.prefetch(Credit::new(asked, limits)).await?;
         // After a lost connection, the broker delivers the same messages again.
         if first.as_ref().is_some_and(|token| driver.is_lost(token)) {
             return Err(fail(ErrorKind::Disconnected));

@@ -24,13 +24,16 @@ use crate::clock::{Clock, SystemClock};
 use crate::drivers::connecting::reconnect::Reconnecting;
 use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::facts::amqp::keyed;
+use crate::drivers::contract::facts::amqp::priorities::Levels;
 use crate::drivers::publishing::gate::OnOutage;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::late_returns::out_of_order;
 use crate::drivers::rabbitmq_rules::lock::LastSeen;
 use crate::drivers::rabbitmq_rules::wait::{Group, Way, WayBuilder};
 use crate::drivers::rabbitmq_rules::{self, counted_for, unanswered};
-use crate::engine::{Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{
+    Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SortedQueue, SourceFacts,
+};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -90,6 +93,16 @@ impl Amqp10Driver {
 
     fn is_keyed(&self) -> bool {
         self.subscription.checks.read(|queue| keyed::obstacle(&queue.arguments).is_none()) == Some(true)
+    }
+
+    /// Returns `None` unless the queue sorts, and the source may probe it and reorder its messages.
+    fn sorted_queue(&self) -> Option<SortedQueue> {
+        let scale = self.subscription.checks.read(|queue| {
+            let is_free = !queue.has_single_consumer() && !queue.delays_requeues();
+            Levels::of(&queue.arguments, None).scale().filter(|_| is_free)
+        })??;
+        let pushed = self.receiver.current()?.slot.lock().as_ref()?.sortable_arrivals()?;
+        Some(SortedQueue { scale, pushed })
     }
 
     fn connected(&self, operation: &'static str) -> Result<Arc<Receiver>> {
@@ -360,6 +373,7 @@ impl Driver for Amqp10Driver {
             looks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
             is_outage_logged: server.dialer.has_just_warned(),
+            sorted: self.sorted_queue(),
             ..usual
         }
     }
@@ -446,12 +460,15 @@ impl Driver for Amqp10Driver {
         self.receiver.current().is_some_and(has_timed_out)
     }
 
-    async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {
+    async fn prefetch(&self, Credit { count, limits, further }: Credit) -> Result<()> {
         let _guard = self.changing.lock().await;
         *self.subscription.limits.lock() = limits;
         let receiver = if count == 0 { self.receiver.current() } else { Some(self.connect().await?) };
         let Some(Receiver { slot, .. }) = receiver.as_deref() else { return Ok(()) };
-        let surplus = slot.with(|link| link.set_window(count, limits))?;
+        let surplus = match further {
+            Some(further) => slot.with(|link| link.probe(further))?,
+            None => slot.with(|link| link.set_window(count, limits))?,
+        };
         slot.flush()?;
         if surplus.is_some() {
             // Messages may still be on their way.

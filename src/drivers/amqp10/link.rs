@@ -223,6 +223,18 @@ impl Link {
         Ok(falls.then_some(wanted))
     }
 
+    /// Lets the broker send `further` messages. Returns the same as [`set_window`](Self::set_window), and keeps all messages.
+    pub(super) fn probe(&mut self, further: usize) -> Result<Option<usize>> {
+        self.queue_credit(further)?;
+        Ok((!self.confirmed).then_some(usize::MAX))
+    }
+
+    /// Returns the number of messages that can be fetched. `None` if they must stay in order, as for the commands for dead
+    /// letters, or if some must return first.
+    pub(super) fn sortable_arrivals(&self) -> Option<usize> {
+        (!self.reads_dead_letters && !self.arrived.has_overflow()).then(|| self.arrived.len())
+    }
+
     /// Returns true if the link holds messages, and requeued ones may follow. Only a further arrival makes it true again.
     pub(super) fn take_is_among_requeued(&mut self) -> bool {
         take(&mut self.is_among_requeued)

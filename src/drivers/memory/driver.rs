@@ -12,7 +12,7 @@ use super::dead_letters::DeadLettering;
 use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
-use crate::engine::{Action, Driver, EditMarker, Fetch, RetryStore, SourceFacts, WaitingRetry};
+use crate::engine::{Action, Driver, EditMarker, Fetch, RetryStore, SortedQueue, SourceFacts, WaitingRetry};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::taken;
@@ -75,6 +75,7 @@ impl MemoryDriver {
         let lease = found.lease;
         let has_single_consumer = found.has_single_consumer();
         let leaves_order_to_consumer = found.leaves_order_to_consumer();
+        let sorted = found.rabbitmq_scale().map(|scale| SortedQueue { scale, pushed: 0 });
         let cuts = Arc::clone(&found.cuts);
         let dead_letters = DeadLettering::new(&queue, found, options);
         drop(store);
@@ -90,6 +91,7 @@ impl MemoryDriver {
             retry_limits: if has_single_consumer { RetryLimits::NONE } else { shared.kind.retry_limits },
             has_single_consumer,
             retry_store: shared.kind.retry_store,
+            sorted,
             ..SourceFacts::new("memory", capabilities)
         };
         let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());

@@ -386,7 +386,7 @@ impl Queue {
             && priority > 0
             && message.priority().is_none()
         {
-            message = message.with_priority(priority);
+            message = message.with_header(Message::PRIORITY, i64::from(priority));
         }
         let latest_of = self.replace_older(&message);
         Delayed { message, published_at: now, position: None, number: None, latest_of }

@@ -168,7 +168,7 @@ impl Driver for NatsDriver {
         }
     }
 
-    async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {
+    async fn prefetch(&self, Credit { count, limits, .. }: Credit) -> Result<()> {
         self.receiver.is_ordered.store(limits.ordered, Ordering::Relaxed);
         if count == 0 {
             // A released source notices no change.

@@ -246,6 +246,7 @@ impl Driver for RabbitDriver {
             looks: !is_subscriber,
             lost_connections: self.client.consuming.lost_connections(),
             is_outage_logged: self.client.consuming.has_just_warned(),
+            sorted: self.sorted_queue(&setup.profile),
             ..facts
         }
     }

@@ -121,6 +121,8 @@ pub(super) enum Step {
     Stop,
     /// End the consumer, and start one with the [next limit](Planner::next_limit).
     Replace(Replacement),
+    /// End the consumer, keep its messages, and start one with this limit.
+    Probe(usize),
     /// Let the broker use up the credit, and then ask for the [successor](Planner::successor).
     HandOver(Reason),
 }
@@ -303,7 +305,7 @@ impl Planner {
                 demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX),
             );
         }
-        let Credit { count, limits } = self.allow(demand, situation);
+        let Credit { count, limits, .. } = self.allow(demand, situation);
         let limit = if may_grow(situation.profile, limits) { count } else { largest(limits).max(count) };
         limit.min(HIGHEST_PREFETCH)
     }
@@ -314,6 +316,10 @@ impl Planner {
         let allowed = self.allow(demand, situation);
         let step = match self.tenure {
             Tenure::Free | Tenure::Anchored if allowed.count == 0 => Step::Stop,
+            Tenure::Free if let Some(further) = allowed.further => {
+                let is_waiting = self.limit == further && self.credit(situation.acks) == further;
+                if is_waiting { Step::Stay } else { Step::Probe(further.min(HIGHEST_PREFETCH)) }
+            }
             Tenure::Free | Tenure::Anchored => self.plan_replacement(allowed, situation),
             _ if allowed.count == 0 => Step::Stay,
             Tenure::Fixed => self.plan_handover(allowed, situation),
@@ -324,7 +330,7 @@ impl Planner {
     }
 
     /// Lowers a demand to the messages that the source can settle, or requeue in order, in time.
-    fn allow(&self, Credit { mut count, mut limits }: Credit, situation: Situation<'_>) -> Credit {
+    fn allow(&self, Credit { mut count, mut limits, further }: Credit, situation: Situation<'_>) -> Credit {
         let Situation { profile, acks, .. } = situation;
         if let Some(timeout) = self.timeout.filter(|timeout| timeout.applies && !self.turns_timeout_off()) {
             // If all messages wait for a key or a retry, only a further one can start.
@@ -344,12 +350,16 @@ impl Planner {
             limits.messages = limits.messages.min(returnable);
         }
         limits.messages = limits.messages.max(count);
-        Credit { count, limits }
+        Credit { count, limits, further }
     }
 
     /// Each change stops the deliveries for a moment. So the limit grows by twice the missing number, and shrinks only when
     /// most of it is surplus, or when a slow handler leaves messages unused for a while.
-    fn plan_replacement(&self, Credit { count: wanted, limits }: Credit, situation: Situation<'_>) -> Step {
+    fn plan_replacement(
+        &self,
+        Credit { count: wanted, limits, .. }: Credit,
+        situation: Situation<'_>,
+    ) -> Step {
         let limit = self.total_limit(situation.acks);
         let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= situation.now;
         let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
@@ -386,7 +396,11 @@ impl Planner {
         limit.min(HIGHEST_PREFETCH)
     }
 
-    fn plan_handover(&mut self, Credit { count: wanted, limits }: Credit, situation: Situation<'_>) -> Step {
+    fn plan_handover(
+        &mut self,
+        Credit { count: wanted, limits, .. }: Credit,
+        situation: Situation<'_>,
+    ) -> Step {
         let Situation { profile, acks, failures, now, .. } = situation;
         // Only a consumer that gets messages is known to be the active one.
         if !may_grow(profile, limits) || failures.is_none() {

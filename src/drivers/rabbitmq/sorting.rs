@@ -22,12 +22,9 @@ pub(super) enum Inspected {
 
 impl Sorting for Inspected {
     fn levels(&self) -> Option<Levels> {
-        let Self::Queue { profile, .. } = self else { return Some(Levels::Stream) };
-        match &profile.declaration {
-            // LavinMQ ignores the type.
-            Some(known) if profile.is_other_product => Some(Levels::of_classic_queue(&known.arguments)),
-            Some(known) => Some(Levels::of(&known.arguments, profile.version)),
-            None => (profile.kind == Kind::Quorum).then(|| Levels::of_quorum_queue(profile.version)),
+        match self {
+            Self::Queue { profile, .. } => profile.levels(),
+            Self::Stream => Some(Levels::Stream),
         }
     }
 
@@ -37,6 +34,18 @@ impl Sorting for Inspected {
 
     fn is_hidden(&self) -> bool {
         !matches!(self, Self::Queue { profile, .. } if profile.is_revealed())
+    }
+}
+
+impl Profile {
+    /// Returns `None` if the broker does not reveal them to this user.
+    pub(super) fn levels(&self) -> Option<Levels> {
+        match &self.declaration {
+            // LavinMQ ignores the type.
+            Some(known) if self.is_other_product => Some(Levels::of_classic_queue(&known.arguments)),
+            Some(known) => Some(Levels::of(&known.arguments, self.version)),
+            None => (self.kind == Kind::Quorum).then(|| Levels::of_quorum_queue(self.version)),
+        }
     }
 }
 

@@ -2,6 +2,8 @@
 
 #[path = "../rabbitmq/priorities/levels.rs"]
 mod levels;
+#[path = "../rabbitmq/priorities/prefetch.rs"]
+mod prefetch;
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::drivers::contract::facts::BrokerKind;
 use crate::drivers::contract::facts::amqp::keyed::check_priority;
 use crate::drivers::contract::facts::amqp::priorities::Levels;
 use crate::error::Result;
-use crate::message::Message;
+use crate::message::{Message, PriorityScale};
 use crate::queue::is_dead_letter_queue;
 use crate::source::DeadLetter;
 
@@ -47,6 +47,16 @@ impl Queue {
         match self.sorting {
             Sorting::RabbitMq(levels) => levels.check(name, message),
             Sorting::None | Sorting::Full => Ok(()),
+        }
+    }
+
+    /// Returns the levels of a queue that imitates RabbitMQ, if a source may reorder its messages by them.
+    pub(crate) fn rabbitmq_scale(&self) -> Option<PriorityScale> {
+        match self.sorting {
+            Sorting::RabbitMq(levels) if !self.has_single_consumer() && !self.has_dead_letters => {
+                levels.scale()
+            }
+            _ => None,
         }
     }
 

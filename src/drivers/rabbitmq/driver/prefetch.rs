@@ -10,11 +10,11 @@ use lapin::options::BasicGetOptions;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::engine::{Action, Credit, Driver};
+use crate::engine::{Action, Credit, Driver, SortedQueue};
 use crate::error::{ErrorKind, Result};
 use crate::rabbitmq::client::count;
 use crate::rabbitmq::prefetch::{Reason, Replacement, Step};
-use crate::rabbitmq::profile::Kind;
+use crate::rabbitmq::profile::{Kind, Profile};
 use crate::rabbitmq::subscription::Subscription;
 use crate::rabbitmq::tenure::{Tenure, successor_priority};
 
@@ -31,11 +31,22 @@ impl RabbitDriver {
                 Step::Stay => break,
                 Step::Stop => return self.stop_deliveries(demand.limits).await,
                 Step::Replace(replacement) => return self.replace_consumer(replacement).await,
+                Step::Probe(limit) => return self.probe(limit).await,
                 Step::TestClassicQueue => self.test_classic_queue(demand).await?,
                 Step::HandOver(reason) => self.try_to_hand_over(reason).await?,
             }
         }
         Ok(())
+    }
+
+    /// Returns `None` unless the queue sorts, and the source may probe it and reorder its messages.
+    pub(super) fn sorted_queue(&self, profile: &Profile) -> Option<SortedQueue> {
+        let scale = profile.levels()?.scale().filter(|_| !profile.delays_requeues())?;
+        let mut slot = self.lock();
+        let open = slot.open()?;
+        // The commands for dead letters rely on the order of the broker.
+        let is_free = open.planner.tenure() == Tenure::Free && !open.reading.has_dead_letters;
+        (is_free && !open.pushed.has_overflow()).then(|| SortedQueue { scale, pushed: open.pushed.len() })
     }
 
     /// Returns `None` if the channel is closed.
@@ -133,6 +144,14 @@ impl RabbitDriver {
         self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
         let limit =
             self.on_open(|open| open.planner.next_limit(replacement, &open.acks, SystemClock.now()))?;
+        self.subscribe(limit).await
+    }
+
+    /// Lets the broker push `limit` further messages. Only a new consumer can get those while older ones are unsettled.
+    async fn probe(&self, limit: usize) -> Result<()> {
+        // An ack would make a message cross the cancel, and the queue would put that before the urgent ones.
+        self.on_open(|open| open.acks.are_withheld = true)?;
+        self.unsubscribe().await?;
         self.subscribe(limit).await
     }
 

@@ -71,7 +71,7 @@ impl Channel {
     }
 
     fn step(&mut self, count: usize) -> Step {
-        let demand = Credit { count, limits: self.limits };
+        let demand = Credit::new(count, self.limits);
         self.ask(|planner, situation| planner.next(demand, situation).0)
     }
 
@@ -83,7 +83,7 @@ impl Channel {
     /// Takes all steps for a demand, and returns the highest possible number of unsettled messages.
     fn want(&mut self, count: usize) -> usize {
         if self.planner.tenure().is_fixed() && !self.planner.is_consuming() {
-            let demand = Credit { count, limits: self.limits };
+            let demand = Credit::new(count, self.limits);
             let limit = self.ask(|planner, situation| planner.first_fixed_limit(demand, situation));
             self.subscribe(limit);
         }

@@ -111,6 +111,34 @@ async fn a_queue_refuses_the_priorities_that_it_would_ignore() {
 }
 
 #[tokio::test]
+async fn a_quorum_queue_refuses_an_urgent_message_that_would_not_go_first() {
+    let (node, raw, broker) = connect().await;
+    if node.series() < Series(4, 3) {
+        return;
+    }
+    broker.create_queue("low").await.unwrap();
+    try_join_all((0..200).map(|_| broker.publish("low", "{}"))).await.unwrap();
+    for priority in 1..=4 {
+        assert_refused(&broker, "low", urgent(priority), ErrorKind::Unsupported, "give urgent messages 5")
+            .await;
+    }
+    broker.publish("low", urgent(5).with_id("first")).await.unwrap();
+    assert_eq!(take(&raw, "low").await.id(), "first");
+
+    raw.purge("low").await;
+    let native = Message::new("").with_metadata(Properties::default().with_priority(1));
+    broker.publish("low", native).await.unwrap();
+    let received = receive(&broker.source("low").await.unwrap()).await.message;
+    broker.create_queue("next").await.unwrap();
+    for passed_on in [received.as_sent(), received.clone()] {
+        broker.publish("next", passed_on).await.unwrap();
+        assert_eq!(*take(&raw, "next").await.properties.priority(), Some(1));
+    }
+    assert_refused(&broker, "next", received.with_priority(2), ErrorKind::Unsupported, "with `Properties`")
+        .await;
+}
+
+#[tokio::test]
 async fn a_replaced_queue_is_looked_at_again() {
     let (_, raw, broker) = connect().await;
     let refused =

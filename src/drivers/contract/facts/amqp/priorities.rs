@@ -3,7 +3,7 @@
 //! Only the arguments of a queue and the release of the broker decide, because no policy can change the levels.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{HeaderValue, Headers, Message};
+use crate::message::{HeaderValue, Headers, Message, PriorityScale};
 use crate::source::DeadLetter;
 
 /// The priority of a message without one, in a quorum queue. Before RabbitMQ 4.3, all above it share the high level.
@@ -51,24 +51,29 @@ impl Levels {
 
     /// Returns the level on which the queue puts a message with this priority. A higher level is delivered first.
     pub(crate) fn level_of(self, priority: Option<u8>) -> u8 {
-        match self {
-            Self::Classic(max) => priority.unwrap_or(0).min(max),
-            Self::Quorum => priority.unwrap_or(QUORUM_DEFAULT).min(QUORUM_MAX),
-            Self::TwoLevelQuorum => u8::from(priority > Some(QUORUM_DEFAULT)),
-            Self::UnsortedQuorum | Self::Stream => 0,
-        }
+        self.scale().map_or(0, |scale| scale.level_of(priority))
+    }
+
+    /// Returns `None` if the queue does not sort.
+    pub(crate) fn scale(self) -> Option<PriorityScale> {
+        let (lowest, default, highest) = match self {
+            Self::Classic(0) | Self::UnsortedQuorum | Self::Stream => return None,
+            Self::Classic(max) => (0, 0, max),
+            Self::Quorum => (0, QUORUM_DEFAULT, QUORUM_MAX),
+            Self::TwoLevelQuorum => (QUORUM_DEFAULT, QUORUM_DEFAULT, QUORUM_DEFAULT + 1),
+        };
+        Some(PriorityScale { lowest, default, highest })
     }
 
     /// Refuses a message whose [demanded priority](demanded_priority) the queue would ignore or lower.
     pub(crate) fn check(self, queue: &str, message: &Message) -> Result<()> {
-        let Some(obstacle) = demanded_priority(message).and_then(|priority| self.obstacle(priority)) else {
-            return Ok(());
-        };
+        let obstacle = |priority| self.obstacle(priority, message.has_own_priority());
+        let Some(obstacle) = demanded_priority(message).and_then(obstacle) else { return Ok(()) };
         Err(Error::new(ErrorKind::Unsupported, "publish").with_message(format!("queue {queue:?} {obstacle}")))
     }
 
     /// Returns the reason why the queue cannot honour a priority above 0, with the fix.
-    fn obstacle(self, priority: u8) -> Option<String> {
+    fn obstacle(self, priority: u8, is_own: bool) -> Option<String> {
         Some(match self {
             Self::Classic(0) => format!(
                 "is a classic queue without `x-max-priority`, so it would ignore priority {priority}; remove the \
@@ -82,6 +87,12 @@ impl Levels {
             Self::Quorum | Self::TwoLevelQuorum if priority > QUORUM_MAX => format!(
                 "is a quorum queue, which has no level for priority {priority}; use at most {QUORUM_MAX}, or \
                  declare a classic queue with `max_priority`"
+            ),
+            // The queue has these levels, so other publishers and `Properties` may use them.
+            Self::Quorum if is_own && priority <= QUORUM_DEFAULT => format!(
+                "is a quorum queue, in which a message without a priority counts as {QUORUM_DEFAULT}, so priority \
+                 {priority} would not go first; give urgent messages 5 or more, or set a low priority on purpose with \
+                 `Properties`"
             ),
             Self::TwoLevelQuorum if priority <= QUORUM_DEFAULT => format!(
                 "is a quorum queue, which ignores priority {priority} before RabbitMQ 4.3; give urgent messages 5 \
@@ -123,8 +134,8 @@ mod tests {
             (quorum.clone(), Some([3, 13, 7]), None),
             (quorum.clone(), Some([4, 0, 0]), Some(5..=31)),
             (quorum.clone(), Some([4, 2, 9]), Some(5..=31)),
-            (quorum.clone(), Some([4, 3, 0]), Some(1..=31)),
-            (quorum, None, Some(1..=31)),
+            (quorum.clone(), Some([4, 3, 0]), Some(5..=31)),
+            (quorum, None, Some(5..=31)),
         ] {
             let levels = Levels::of(&queue.arguments, release);
             for priority in 0..=u8::MAX {

@@ -1,0 +1,112 @@
+//! Lets urgent messages overtake the prefetched ones, on a broker that cannot take those back in order. Does no I/O.
+//!
+//! If quick messages are followed by slow ones, a source has prefetched far too many. A RabbitMQ quorum queue delivers requeued
+//! messages before any priority, so returning them helps no urgent message. Nor can the source know that one will come, because
+//! every quorum queue sorts.
+//!
+//! So the source holds this surplus in its buffer, until that is used up or a [review](super::sweep) requeues it. Meanwhile, it
+//! probes the queue: it takes one further message, which is the most urgent one, and sorts the buffer.
+//!
+//! After the review, an urgent message waits for all that was requeued. So a source that has seen different priorities keeps its
+//! prefetch small.
+
+use std::time::Duration;
+
+use crate::message::{Message, PriorityScale};
+
+/// The number of waiting messages that are never a surplus.
+pub(super) const FEW: usize = 32;
+
+/// The number of messages that start between two probes. It bounds the wait of an urgent message, and the surplus still shrinks.
+const PROBE_INTERVAL: usize = 8;
+
+/// The time without a fetch after which a source checks whether it has become slow.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(150);
+
+/// The largest number of messages to buffer from a queue whose publishers use priorities.
+const MAX_AHEAD_OF_PRIORITIES: usize = 64;
+
+/// The facts about a queue that sorts by priority.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SortedQueue {
+    pub(crate) scale: PriorityScale,
+    /// The number of messages that wait in the driver for a fetch.
+    pub(crate) pushed: usize,
+}
+
+/// What a source does with the messages that it cannot start soon.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Custody {
+    /// There are none.
+    #[default]
+    None,
+    /// They wait in the buffer, and the source only probes.
+    Held,
+    /// They have waited in the driver for so long that the next plan lets it requeue them.
+    Overdue,
+}
+
+/// The priorities that a source has seen, and the schedule of its probes.
+#[derive(Default)]
+pub(super) struct Surplus {
+    /// `None` while no message may overtake another.
+    pub(super) scale: Option<PriorityScale>,
+    pub(super) custody: Custody,
+    /// The number of messages that have started since the last fetch.
+    started: usize,
+    /// The value of `started` at the last check.
+    checked: usize,
+    /// True if the last probe suggests that the queue has further messages for the front.
+    has_found: bool,
+    first_level: Option<u8>,
+    has_priorities: bool,
+}
+
+impl Surplus {
+    #[inline]
+    pub(super) fn count_start(&mut self) {
+        self.started += 1;
+    }
+
+    /// Returns true once for each [`PROBE_INTERVAL`].
+    #[inline]
+    pub(super) fn takes_check(&mut self) -> bool {
+        let is_due = self.scale.is_some() && self.started >= self.checked + PROBE_INTERVAL;
+        if is_due {
+            self.checked = self.started;
+        }
+        is_due
+    }
+
+    pub(super) fn is_probe_due(&self) -> bool {
+        self.started >= PROBE_INTERVAL
+    }
+
+    /// Begins a fetch. Returns the number of further messages for a probe: while it finds urgent ones, they get all workers.
+    pub(super) fn begin_fetch(&mut self) -> usize {
+        let further = if self.has_found { self.started.max(1) } else { 1 };
+        (self.started, self.checked, self.has_found) = (0, 0, false);
+        further
+    }
+
+    #[inline]
+    pub(super) fn note_fetched(&mut self, message: &Message) {
+        let Some(scale) = self.scale else { return };
+        if !self.has_priorities {
+            // Some clients set 0 on every message.
+            let level = scale.level_of(Some(message.priority_in_queue()).filter(|priority| *priority > 0));
+            self.has_priorities = *self.first_level.get_or_insert(level) != level;
+        }
+        // Requeued messages hide the urgent ones behind them. A retry is a new message to the queue.
+        self.has_found |= self.custody == Custody::Held && message.attempt() == 1 && message.redelivered();
+    }
+
+    pub(super) fn note_overtaking(&mut self) {
+        self.has_found = true;
+    }
+
+    /// Returns the largest number of messages to buffer.
+    pub(super) fn max_ahead(&self) -> usize {
+        if self.has_priorities && self.scale.is_some() { MAX_AHEAD_OF_PRIORITIES } else { usize::MAX }
+    }
+}
