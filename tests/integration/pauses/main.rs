@@ -124,8 +124,7 @@ async fn retries_return_on_time_after_a_restart() {
         drill.add_replicas(3);
         drill.start_service(Some(DELAY)).await;
         // While their wait queues are being created, retries would not all wait at the same time.
-        let batch = drill.publish("warm-up", Fate::Fails(1), 1).await;
-        drill.account_for(batch).await;
+        drill.warm_up(DELAY).await;
 
         drill.ask_all(Order::Hold).await;
         let batch = drill.publish("retries across a restart", Fate::Fails(1), 10).await;

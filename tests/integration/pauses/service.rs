@@ -52,6 +52,7 @@ pub(crate) enum Order {
     /// Creates queues, and publishes the jobs of each as soon as `create_queue` has returned.
     Create(Vec<String>, Vec<Job>),
     Publish(Vec<Job>),
+    PublishAfter(Job, Duration),
     /// Starts consumers, with the default retries or with one after this delay. Is done when they run.
     Consume(Vec<String>, Option<Duration>),
     /// Makes handlers wait for `Proceed`.
@@ -124,6 +125,10 @@ impl Service {
                 _ = join_all(queues.iter().map(|queue| self.create(queue, jobs))).await
             }
             Order::Publish(jobs) => _ = join_all(jobs.iter().map(|job| self.publish(job))).await,
+            Order::PublishAfter(job, delay) => {
+                persist(|| broker.publish_after(&job.queue, Message::json(job).unwrap(), *delay)).await;
+                report(&Report::Confirmed(job.clone()));
+            }
             Order::Consume(queues, delay) => {
                 consumers = join_all(queues.iter().map(|queue| persist(|| self.start(queue, *delay)))).await;
             }

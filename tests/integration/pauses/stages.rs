@@ -37,6 +37,15 @@ impl Drill {
         self.note("the service runs".into());
     }
 
+    /// Sends a delayed message to one queue after the other, so that each gets what this delay needs without any rush.
+    pub(crate) async fn warm_up(&mut self, delay: Duration) {
+        let (batch, jobs) = self.add_batch("warm-up", Fate::Fails(0), &queues(), 1);
+        for job in jobs {
+            self.ask(0, Order::PublishAfter(job, delay)).await;
+        }
+        self.account_for(batch).await;
+    }
+
     /// Each replica creates all queues, and publishes to each as soon as it exists. Then all start their consumers.
     pub(crate) async fn create_queues_at_once(&mut self, trouble: Trouble) {
         let replicas = self.replicas().len();
