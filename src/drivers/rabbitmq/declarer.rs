@@ -102,7 +102,7 @@ struct HeldLock<'a> {
     name: String,
     via: Via,
     channel: Channel,
-    _consumer: Consumer,
+    consumer: Option<Consumer>,
     _permit: SemaphorePermit<'a>,
 }
 
@@ -268,12 +268,14 @@ impl Locking for Session<'_> {
             self.channels[via as usize] = Some(channel);
             return Ok(Attempt::Taken);
         }
+        // It closes the channel if this call ends early. The broker could otherwise start the consumer later, for good.
+        let mut held = HeldLock { name: lock.name.clone(), via, channel: channel.clone(), consumer: None, _permit };
         let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
         let consume = channel.basic_consume(lock.name().into(), "".into(), exclusive, Default::default());
         match channel.answer(self.operation, consume).await {
-            Ok(_consumer) => {
-                self.channels[via as usize] = Some(channel.clone());
-                self.lock = Some(HeldLock { name: lock.name.clone(), via, channel, _consumer, _permit });
+            Ok(consumer) => {
+                held.consumer = Some(consumer);
+                (self.channels[via as usize], self.lock) = (Some(channel.clone()), Some(held));
                 Ok(Attempt::Acquired)
             }
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(Attempt::Taken),
