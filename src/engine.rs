@@ -46,6 +46,7 @@ mod release;
 mod reply;
 mod retries;
 mod retry_marker;
+mod retry_store;
 mod settle;
 mod shared;
 mod state;
@@ -62,9 +63,9 @@ use tokio::sync::watch;
 pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
 pub use facts::SourceFacts;
 pub use looks::{Findings, Look};
-pub use retries::{RetryStore, WaitingRetry};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
+pub use retry_store::{RetryStore, WaitingRetry};
 pub(crate) use surplus::SortedQueue;
 
 use self::recovery::Call;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::facts::SourceFacts;
 use super::looks::{Findings, Look};
-use super::retries::WaitingRetry;
+use super::retry_store::WaitingRetry;
 use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::retries::RetryStore;
+use super::retry_store::RetryStore;
 use super::surplus::SortedQueue;
 use crate::error::Error;
-use crate::source::{Capabilities, KeyFacts, RetryLimits};
+use crate::source::{Capabilities, KeyFacts, Reader, RetryLimits};
 
 /// The facts about a queue and its broker, as [`Driver::facts`](super::Driver::facts) returns them.
 ///
@@ -91,6 +91,15 @@ impl SourceFacts {
             has_costly_requests: false,
             is_outage_logged: false,
             sorted: None,
+        }
+    }
+
+    /// Returns the store that a reader uses. A tool uses none, and a marker is read only for retries in place.
+    pub(super) fn retry_store_for(&self, reader: Reader) -> RetryStore {
+        match self.retry_store {
+            RetryStore::Marker if !reader.retries_in_place => RetryStore::None,
+            store if reader.counts_crashes => store,
+            _ => RetryStore::None,
         }
     }
 }

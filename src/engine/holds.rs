@@ -8,7 +8,7 @@ use super::buffer::Claim;
 use super::delayed::{Delay, Delayed};
 use super::driver::{Action, Driver};
 use super::reply::Reply;
-use super::retries::RetryStore;
+use super::retry_store::RetryStore;
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::after;
 use crate::error::{Chain, Error, Escaped};

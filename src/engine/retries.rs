@@ -6,13 +6,13 @@
 
 use std::mem::replace;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use super::buffer::Claim;
 use super::driver::{CALL_LIMIT, Driver};
-use super::facts::SourceFacts;
 use super::recovery::is_unreachable;
 use super::retry_marker::edit;
+use super::retry_store::{RetryStore, WaitingRetry};
 use super::shared::{LOG, Locked, Shared};
 use super::state::State;
 use crate::clock::{after, within};
@@ -32,53 +32,6 @@ const WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// The pauses after a failure, and after a missing permission, which the broker logs each time.
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(600);
-
-/// The place in which a driver stores retries that wait in the process, as those of an ordered consumer do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RetryStore {
-    /// There is none, so their attempts start again in the next process.
-    None,
-    /// Beside each message, through [`Driver::note_retry`] and [`Driver::noted_retry`]. This needs a broker whose messages
-    /// have positions.
-    Position,
-    /// In one value for the whole queue, through [`Driver::read_retry_marker`] and [`Driver::edit_retry_marker`]. The engine
-    /// then recognizes a message by its content.
-    Marker,
-}
-
-/// The next call for a message that has failed, and waits without a settlement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WaitingRetry {
-    /// The attempt of that call.
-    pub attempt: u32,
-    /// The end of its delay.
-    pub due: SystemTime,
-}
-
-impl WaitingRetry {
-    /// Returns `None` for a time that the system cannot represent.
-    pub(crate) fn from_millis(attempt: u32, due: u64) -> Option<Self> {
-        Some(Self { attempt, due: UNIX_EPOCH.checked_add(Duration::from_millis(due))? })
-    }
-
-    /// Returns the Unix time, rounded up so that no retry runs early.
-    pub(crate) fn due_millis(self) -> u64 {
-        let due = self.due.duration_since(UNIX_EPOCH).unwrap_or_default();
-        due.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
-    }
-}
-
-impl SourceFacts {
-    /// Returns the store that a reader uses. A tool uses none, and a marker is read only for retries in place.
-    pub(super) fn retry_store_for(&self, reader: Reader) -> RetryStore {
-        match self.retry_store {
-            RetryStore::Marker if !reader.retries_in_place => RetryStore::None,
-            store if reader.counts_crashes => store,
-            _ => RetryStore::None,
-        }
-    }
-}
 
 /// Follows the deliveries.
 impl<D: Driver> Shared<D> {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::retries::WaitingRetry;
+use super::retry_store::WaitingRetry;
 use crate::clock::after;
 use crate::error::Error;
 use crate::message::Message;

@@ -22,7 +22,7 @@ use super::driver::Driver;
 use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
-use super::retries::RetryStore;
+use super::retry_store::RetryStore;
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};

@@ -269,7 +269,8 @@ impl Locking for Session<'_> {
             return Ok(Attempt::Taken);
         }
         // It closes the channel if this call ends early. The broker could otherwise start the consumer later, for good.
-        let mut held = HeldLock { name: lock.name.clone(), via, channel: channel.clone(), consumer: None, _permit };
+        let mut held =
+            HeldLock { name: lock.name.clone(), via, channel: channel.clone(), consumer: None, _permit };
         let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
         let consume = channel.basic_consume(lock.name().into(), "".into(), exclusive, Default::default());
         match channel.answer(self.operation, consume).await {
