@@ -332,6 +332,12 @@ async fn a_wait_queue_that_another_process_fails_to_create_loses_nothing() {
 }
 
 #[tokio::test]
+async fn a_creation_that_is_cancelled_at_any_moment_keeps_no_lock() {
+    let node = Node::shared().await;
+    creation::a_creation_that_is_cancelled_at_any_moment_keeps_no_lock(node, |port| node.uri_at(port)).await;
+}
+
+#[tokio::test]
 async fn exclusive_queues_leave_no_exchange_behind() {
     let (node, broker) = broker_with("any").await;
     creation::exclusive_queues_leave_no_exchange_behind(node, &broker).await;

@@ -9,6 +9,7 @@ use windlass::clock::{SystemClock, within};
 use windlass::source::Nack;
 
 use super::{Node, QueueType, Raw};
+use crate::proxy::Proxy;
 use crate::{bounded, receive, until};
 
 /// Runs `call` while another process holds the lock of `queue`, and fails to create the queue `doomed`.
@@ -76,4 +77,22 @@ pub async fn exclusive_queues_leave_no_exchange_behind(node: &Node, broker: &Bro
         source.close().await.unwrap();
     }
     assert_eq!(own_objects(node, "exchanges").await, [""; 0]);
+}
+
+/// A lock that outlived its call would block the queue for as long as the connection lasts.
+pub async fn a_creation_that_is_cancelled_at_any_moment_keeps_no_lock(
+    node: &Node,
+    url: impl Fn(u16) -> String,
+) {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    let proxy = Proxy::at_distance(node.amqp_port(), ROUND_TRIP);
+    let (broker, raw) = (windlass::open(&url(proxy.port())).await.unwrap(), Raw::connect(&node.uri()).await);
+    broker.create_queue("orders").await.unwrap();
+    let mut patience = ROUND_TRIP;
+    while within(&SystemClock, patience, broker.create_queue("orders")).await.transpose().unwrap().is_none() {
+        let is_free =
+            async || raw.count("orders.wait.lock").await.is_none_or(|(_, consumers)| consumers == 0);
+        until("the lock is free", is_free).await;
+        patience += patience / 8;
+    }
 }
