@@ -5,7 +5,8 @@
 //! Lines. Format 4 is that of 0.1.2, commit ee5cb53, and adds SQLite, the inbox, the outbox and PostgreSQL's schema 3.
 //! Format 5 is that of 0.1.3, commit e8970726, and adds keyed queues, shared limits, throughput counters and PostgreSQL's
 //! schema 4. Format 6 is that of 0.1.4, commit ce6b7667. Format 7 is that of 0.2.0, commit b33f4a29. It adds priorities,
-//! schedules and PostgreSQL's schema 6, and replaces RabbitMQ's wait queues.
+//! schedules and PostgreSQL's schema 6, and replaces RabbitMQ's wait queues. Format 8 replaces those again, and adds
+//! deadlines and the attempts of retries in place.
 //!
 //! Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
 

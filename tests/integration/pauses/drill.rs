@@ -47,10 +47,15 @@ pub(crate) struct Drill {
 impl Drill {
     /// Runs a test once for each seed, and prints its figures. Fails after the last run if any has had a finding.
     pub(crate) async fn repeat(test: impl AsyncFn(&mut Self)) {
+        Self::repeat_with(&[], test).await;
+    }
+
+    /// Like [`repeat`](Self::repeat), with these [settings](Site::start) of the broker.
+    pub(crate) async fn repeat_with(settings: &[&str], test: impl AsyncFn(&mut Self)) {
         let first = setting("WINDLASS_PAUSE_SEED", 0);
         let mut findings = Vec::new();
         for seed in first..first + setting("WINDLASS_PAUSE_RUNS", 1) {
-            let mut drill = Self::start(seed).await;
+            let mut drill = Self::start(seed, settings).await;
             drill.note(drill.site.describe());
             Box::pin(test(&mut drill)).await;
             drill.audit().await;
@@ -59,10 +64,10 @@ impl Drill {
         assert!(findings.is_empty(), "\n{}", findings.join("\n"));
     }
 
-    async fn start(seed: u64) -> Self {
+    async fn start(seed: u64, settings: &[&str]) -> Self {
         Self {
             replicas: Vec::new(),
-            site: Site::start(setting("WINDLASS_PAUSE_NODES", 1)).await,
+            site: Site::start(setting("WINDLASS_PAUSE_NODES", 1), settings).await,
             seed,
             random: Rng::with_seed(seed),
             batches: Vec::new(),

@@ -115,12 +115,14 @@ async fn a_deletion_beside_delayed_publishes_leaves_nothing_behind() {
     .await;
 }
 
+/// With the broker's default, a retry that is due before its queue has recovered waits for 180 s. No client can change that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; see `tests/run long pauses`"]
-async fn retries_return_on_time_after_a_restart() {
+async fn retries_return_on_time_after_a_restart_with_the_setting_of_the_manual() {
+    const SETTING: &str = "{dead_letter_worker_publisher_confirm_timeout, 10000}";
     const DELAY: Duration = Duration::from_secs(15);
     const ALLOWED: Duration = Duration::from_secs(30);
-    Drill::repeat(async |drill| {
+    Drill::repeat_with(&[SETTING], async |drill| {
         drill.add_replicas(3);
         drill.start_service(Some(DELAY)).await;
         // While their wait queues are being created, retries would not all wait at the same time.

@@ -26,12 +26,15 @@ pub(crate) enum Site {
 }
 
 impl Site {
-    pub(crate) async fn start(nodes: u64) -> Self {
+    /// `settings` are further entries for the application `rabbit` in `advanced.config`.
+    pub(crate) async fn start(nodes: u64, settings: &[&str]) -> Self {
         // These are RabbitMQ's defaults. The other tests want fresher numbers, which hundreds of queues make expensive.
         let millis = STATISTICS_AGE.as_millis();
+        let tick = format!("{{quorum_tick_interval, {millis}}}");
+        let settings = [&[&*tick], settings].concat().join(", ");
         let options = Options::new()
             .config(format!("collect_statistics_interval = {millis}"))
-            .application(format!("{{rabbit, [{{quorum_tick_interval, {millis}}}]}}"));
+            .application(format!("{{rabbit, [{settings}]}}"));
         match nodes {
             1 => Self::Node(Box::new(Node::start(options).await)),
             3 => Self::Cluster(Box::new(Cluster::start(options).await)),

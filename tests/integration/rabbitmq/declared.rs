@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use windlass::clock::{Clock, SystemClock};
 use windlass::source::{Health, Nack, Risk, SourceOptions};
 use windlass::topology::{QueueSpec, Topology};
 use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
@@ -93,7 +94,7 @@ async fn child_that_fails_after_its_start() {
     let ship = |_: u32, _: Context| std::future::pending::<Result<(), HandlerError>>();
     let source = broker.source("orders").await.unwrap();
     let _consumer = QueueConsumer::new(source, ship).max_concurrent(16).start().unwrap();
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    SystemClock.sleep(Duration::from_millis(50)).await;
     std::process::exit(1);
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::json;
+use windlass::clock::{Clock, SystemClock};
 use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
@@ -86,7 +87,7 @@ async fn the_marker_is_read_as_in_format_8() {
     let text = String::from_utf8(raw.get("stored-attempts.wait.attempts").await.unwrap().body).unwrap();
     let (name, _) = text.split_once(' ').unwrap();
     assert_eq!(name, "571613c7336f5e79aae2bc6ddabe1631");
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+    let now = SystemClock.wall().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
     assert!(raw.publish("stored-attempts.wait.attempts", "", format!("{name} 7 {now}\n").as_bytes()).await);
     assert_eq!(run_release(&broker, queue, 1).await[0].1, 7);
 }

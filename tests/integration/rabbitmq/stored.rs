@@ -256,3 +256,17 @@ async fn format_5_can_declare_the_marker_for_failures_again() {
     .await;
     declare_marker(&raw, MARKER, 150_000).await;
 }
+
+#[tokio::test]
+async fn a_deadline_is_written_and_read_as_in_format_8() {
+    let (node, broker) = broker_with("deadline").await;
+    let raw = Raw::connect(&node.uri()).await;
+    broker.publish("deadline", order().with_expiration(Duration::from_secs(3_600))).await.unwrap();
+    let stored = take(&raw, "deadline").await;
+    let millis = stored.header("windlass-expires-at").unwrap().as_long_long_int().unwrap() as u64;
+    recent(millis / 1_000 - 3_600);
+
+    assert!(raw.publish_with("deadline", b"{}", stored.properties).await);
+    let message = receive(&broker.source("deadline").await.unwrap()).await.message;
+    assert_eq!(message.expires_at(), Some(std::time::UNIX_EPOCH + Duration::from_millis(millis)));
+}

@@ -99,6 +99,7 @@ impl Channel {
             }
             Step::Stop => self.planner.note_limit(0),
             Step::Stay | Step::TestClassicQueue => {}
+            Step::Probe(_) => unreachable!("no demand asks for a probe"),
         }
         self.planner.total_limit(&self.acks)
     }
