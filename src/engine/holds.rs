@@ -43,7 +43,7 @@ impl<D: Driver> Shared<D> {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
                 "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
-                 (no message is lost); fix the cause, which is often a missing permission (see \
+                 (no message is lost); the error has the cause, such as a slow broker or a missing permission (see \
                  `docs/reference/existing_queues.md`)"
             );
         }

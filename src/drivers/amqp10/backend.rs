@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt, join};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::binder::Binder;
@@ -47,6 +47,7 @@ pub(super) struct Amqp10Backend {
     restorer: Arc<Restorer>,
     ways: Arc<WayBuilder>,
     priorities: PriorityGuard<Arguments>,
+    /// Also finishes wait queues.
     restorer_task: Arc<AbortOnDropHandle<()>>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
@@ -59,14 +60,17 @@ impl Amqp10Backend {
         let claims = Arc::default();
         let declarer = Arc::new(Declarer { server: Arc::clone(&server), claims: Arc::clone(&claims) });
         let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
-        let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())));
+        let ways = Arc::default();
+        let finish = wait_queues::finish(Arc::clone(&ways), Arc::clone(&server), Arc::clone(&claims));
+        let restore = join(Arc::clone(&restorer).run(), finish).map(drop);
+        let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(restore)));
         Self {
             priorities: PriorityGuard::new(Arc::clone(&server.dialer)),
             server,
             publisher,
             claims,
             restorer,
-            ways: Arc::default(),
+            ways,
             restorer_task,
             closing: TaskTracker::new(),
         }

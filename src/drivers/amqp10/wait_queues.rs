@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::binder::Binder;
 use super::connection::Server;
 use super::errors::is_forbidden;
+use super::exclusive::Claims;
 use super::management::{Access, Management};
 use super::names;
 use super::publisher::Publisher;
@@ -57,6 +58,17 @@ impl<'a> Home<'a> {
     /// Returns the I/O for the ways of this queue.
     pub(super) fn commands(self) -> WayCommands<'a> {
         WayCommands { node: Management::new(self.server, DECLARE_WAIT_QUEUE), home: self }
+    }
+}
+
+/// Creates the wait queues that their messages have not managed to create. Never returns.
+pub(super) async fn finish(ways: Arc<WayBuilder>, server: Arc<Server>, claims: Arc<Claims>) {
+    loop {
+        for unfinished in ways.next_unfinished().await {
+            let home =
+                Home { server: &server, queue: &unfinished.queue, owner: claims.slot(&unfinished.queue) };
+            ways.finish(&unfinished, home.commands()).await;
+        }
     }
 }
 

@@ -44,8 +44,8 @@ const LONGEST_UNICODE: usize = 100;
 const CONSUMER_GAP: Duration = Duration::from_millis(250);
 
 /// Creates a broker on its connections.
-pub(super) fn broker(client: Client) -> Broker {
-    Broker::new(RabbitBackend { client: Arc::new(client) })
+pub(super) fn broker(client: Arc<Client>) -> Broker {
+    Broker::new(RabbitBackend { client })
 }
 
 struct RabbitBackend {
@@ -386,8 +386,9 @@ impl Backend for RabbitBackend {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Client { consuming, probes, publisher, restorer_task, .. } = &*self.client;
+            let Client { consuming, probes, publisher, restorer_task, ways_task, .. } = &*self.client;
             restorer_task.abort();
+            ways_task.abort();
             futures::join!(consuming.close(), probes.close(), publisher.close());
         })
     }

@@ -48,7 +48,8 @@ pub(super) struct Client {
     pub(super) risks: RiskLog,
     /// True from the warning of one source about an outage, until any source has a channel again.
     pub(super) has_logged_outage: AtomicBool,
-    pub(super) ways: WayBuilder,
+    pub(super) ways: Arc<WayBuilder>,
+    pub(super) ways_task: AbortOnDropHandle<()>,
     pub(super) priorities: PriorityGuard<Inspected>,
 }
 

@@ -127,6 +127,11 @@ impl Session<'_> {
             }
             match Box::pin(self.declare_all(via, std::slice::from_ref(object))).await? {
                 Err(error) if has_failed_to_start(&error) && attempts < CREATION_ATTEMPTS => attempts += 1,
+                Err(error) if has_failed_to_start(&error) => {
+                    let text = "the broker keeps failing to start the quorum queue; check its load, and restart the \
+                        node if its log has errors about `rabbit_fifo_dlx_sup`";
+                    return Ok(Err(error.with_message(text)));
+                }
                 answer => return Ok(answer),
             }
         }

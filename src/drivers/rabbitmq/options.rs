@@ -14,12 +14,14 @@ use super::declarer::Declarer;
 use super::login::GetConfig;
 use super::probes::Probes;
 use super::publisher::Publisher;
+use super::wait_queues::finish_wait_queues;
 use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
 use crate::drivers::connecting::dialer::{Dialer, log_events};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::rabbitmq_rules::priority_guard::PriorityGuard;
 use crate::drivers::rabbitmq_rules::restorer::{Restorer, log_notices};
+use crate::drivers::rabbitmq_rules::wait::WayBuilder;
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 
@@ -102,20 +104,25 @@ impl RabbitMq {
             ));
             let priorities = PriorityGuard::new(Arc::clone(&dialer));
             let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
-            let client = Client {
+            let ways = Arc::<WayBuilder>::default();
+            let client = Arc::new_cyclic(|client| Client {
                 consuming,
                 probes: Probes::new(silent, self.config),
                 publisher: Publisher::new(publishing, bulk, Arc::clone(&restorer)),
                 restorer_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())),
+                ways_task: AbortOnDropHandle::new(tokio::spawn(finish_wait_queues(
+                    Arc::clone(&ways),
+                    client.clone(),
+                ))),
                 declarer,
                 restorer,
                 accepted: Mutex::default(),
                 last_foreign: Mutex::default(),
                 risks: Default::default(),
                 has_logged_outage: false.into(),
-                ways: Default::default(),
+                ways,
                 priorities,
-            };
+            });
             Ok(super::broker(client).with_compression(self.endpoint.compression))
         })
     }

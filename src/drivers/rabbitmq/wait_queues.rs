@@ -1,5 +1,6 @@
 //! Sends a message on its [way](Way) to a queue, and finds the wait queues.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -15,7 +16,8 @@ use super::publisher::Target;
 use crate::drivers::rabbitmq_rules::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
 use crate::drivers::rabbitmq_rules::wait::{
-    Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, permission_refused, possible_wait_queues,
+    Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, WayBuilder, permission_refused,
+    possible_wait_queues,
 };
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
@@ -127,6 +129,16 @@ impl Client {
     /// Returns the I/O for the ways of a queue.
     pub(super) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
         WayCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
+    }
+}
+
+/// Creates the wait queues that their messages have not managed to create.
+pub(super) async fn finish_wait_queues(ways: Arc<WayBuilder>, client: Weak<Client>) {
+    loop {
+        for unfinished in ways.next_unfinished().await {
+            let Some(client) = client.upgrade() else { return };
+            ways.finish(&unfinished, client.commands(&unfinished.queue)).await;
+        }
     }
 }
 

@@ -108,6 +108,25 @@ impl Drill {
         }
     }
 
+    /// Checks that each queue which the broker has failed to start was created again. If one stays missing for five minutes,
+    /// its node can stop all at-least-once dead-lettering.
+    async fn expect_creations_finished(&mut self) {
+        let (mut failed, end) = (self.site.failed_creations(), SystemClock.now() + CLEANUP);
+        failed.retain(|queue| !self.is_of_deleted_queue(queue));
+        loop {
+            let queues = self.site.queues().await;
+            let missing = failed.iter().filter(|name| queues.iter().all(|queue| name_of(queue) != *name));
+            let missing = Vec::from_iter(missing.cloned());
+            if missing.is_empty() {
+                return self.note(format!("{} queues were created again after a failure", failed.len()));
+            }
+            if SystemClock.now() > end {
+                return self.fail(format!("failed creations were not repeated: {}", some_of(&missing)));
+            }
+            SystemClock.sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Checks the whole run, and prints its figures.
     pub(crate) async fn audit(&mut self) {
         self.print_warnings();
@@ -118,6 +137,7 @@ impl Drill {
         if !self.site.is_running().await {
             return self.fail("the virtual host does not start, so none of its messages can be read".into());
         }
+        self.expect_creations_finished().await;
         let (mut confirmed, mut absent) = (0, 0);
         for (batch, name) in self.batches.clone().into_iter().enumerate() {
             let (missing, all) = (self.missing(batch).await, self.ledger().confirmed(batch).count());

@@ -1,5 +1,6 @@
 //! The broker of one run: a node or a cluster, which can be paused and restarted.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
@@ -121,6 +122,18 @@ impl Site {
         let exchanges = self.get("/api/exchanges/%2F?columns=name&disable_stats=true").await;
         let names = exchanges.as_array().unwrap().iter().map(name_of);
         names.filter(|name| !name.is_empty() && !name.starts_with("amq.")).map(str::to_owned).collect()
+    }
+
+    /// Returns the queues that a node has failed to start, and has therefore deleted.
+    pub(crate) fn failed_creations(&self) -> BTreeSet<String> {
+        let mut queues = BTreeSet::new();
+        for node in self.nodes() {
+            let log = std::fs::read(node.folder().join("log/node.log")).unwrap();
+            let log = String::from_utf8_lossy(&log);
+            let failures = log.split("failed to form new cluster '%2F_").skip(1);
+            queues.extend(failures.map(|rest| rest.split_once('\'').unwrap().0.to_owned()));
+        }
+        queues
     }
 
     /// Deletes a queue as an operator does, without windlass.

@@ -2,19 +2,27 @@
 //!
 //! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
 //! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
+//!
+//! A wait queue that the broker has failed to start must be created again, even if no message needs it any more. The failure
+//! leaves a dead-letter worker behind. Unless that finds its queue within five minutes, it crashes the supervisor of all such
+//! workers on its node: <https://github.com/rabbitmq/rabbitmq-server/issues/16652>.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
+use super::delays::Delay;
 use super::parts::Part;
 use super::{ENTRANCE, Group, Way};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq_rules::lock::{self, Locking};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+const LOG: &str = "windlass::rabbitmq";
 
 pub(crate) const DECLARE_WAIT_QUEUE: &str = "declare wait queue";
 
@@ -26,6 +34,9 @@ const BINDING_LIMIT: Duration = Duration::from_secs(2);
 
 /// The time for which a retry waits for its declarations. The engine requeues it after 10 s, which skips its delay.
 const RETRY_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time for which a task tries to create a wait queue that a message has asked for in vain.
+const FINISH_LIMIT: Duration = Duration::from_secs(300);
 
 /// The pause between two attempts to reach the broker.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -58,9 +69,35 @@ pub(crate) enum Sender {
     Source,
 }
 
+impl Sender {
+    /// Returns `None` if a retry that began at `start` cannot wait for `work` any longer.
+    async fn wait<T>(self, start: Instant, work: impl Future<Output = T>) -> Option<T> {
+        match self {
+            Self::Publisher(_) => Some(work.await),
+            Self::Source => {
+                let left = after(start, RETRY_LIMIT).saturating_duration_since(SystemClock.now());
+                within(&SystemClock, left, work).await
+            }
+        }
+    }
+}
+
 /// Remembers what this process has declared for the ways of each queue.
 #[derive(Default)]
-pub(crate) struct WayBuilder(Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>);
+pub(crate) struct WayBuilder {
+    queues: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>,
+    /// The wait queues that the broker has neither created nor refused, each with the time at which a message first needed it.
+    unfinished: Mutex<HashMap<Unfinished, Instant>>,
+    has_unfinished: Notify,
+}
+
+/// A wait queue whose creation has begun.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Unfinished {
+    pub(crate) queue: String,
+    group: Group,
+    delay: Delay,
+}
 
 /// Its mutex is held during the declarations, so that concurrent messages share them, and keep their order.
 #[derive(Default)]
@@ -109,9 +146,7 @@ impl WayBuilder {
                 {
                     SystemClock.sleep(PAUSE).await;
                 }
-                (Sender::Source, ErrorKind::Disconnected | ErrorKind::Timeout) => {
-                    return Err(not_ready(error));
-                }
+                (Sender::Source, _) if is_undecided(&error) => return Err(not_ready(error)),
                 _ => return Err(error),
             }
         }
@@ -120,7 +155,7 @@ impl WayBuilder {
     async fn build(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
         let start = SystemClock.now();
         let declared = self.of(way.queue);
-        let mut declared = declared.lock().await;
+        let mut declared = sender.wait(start, declared.lock()).await.ok_or_else(timeout)?;
         let now = SystemClock.now();
         let missing = Vec::from_iter(way.parts().filter(|part| !declared.trusts(*part, now)));
         if missing.is_empty() {
@@ -130,19 +165,59 @@ impl WayBuilder {
         if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
             return Err(error.clone());
         }
-        let is_slow = declared.slow_until > Some(now);
+        let begun = self.begin(way, &missing, now);
+        if matches!(sender, Sender::Source) && declared.slow_until > Some(now) {
+            return Err(timeout());
+        }
         let add = Box::pin(async {
             let added = declared.add(way, &missing, commands).await;
             commands.end().await;
             added
         });
-        match sender {
-            Sender::Publisher(_) => add.await,
-            Sender::Source if is_slow => Err(timeout()),
-            Sender::Source => within(&SystemClock, RETRY_LIMIT, add).await.unwrap_or_else(|| {
-                declared.slow_until = Some(after(SystemClock.now(), RETRY_LIMIT));
-                Err(timeout())
-            }),
+        let Some(added) = sender.wait(start, add).await else {
+            declared.slow_until = Some(after(SystemClock.now(), RETRY_LIMIT));
+            return Err(timeout());
+        };
+        if !added.as_ref().is_err_and(is_undecided) {
+            self.unfinished.lock().retain(|unfinished, _| !begun.contains(unfinished));
+        }
+        added
+    }
+
+    /// Notes the quorum queues among the `missing` parts as unfinished, and returns them.
+    fn begin(&self, way: &Way<'_>, missing: &[Part], now: Instant) -> Vec<Unfinished> {
+        let mut begun = Vec::new();
+        for &part in missing.iter().filter(|_| !way.is_temporary()) {
+            if let Part::Queue(group, delay) = part {
+                let unfinished = begun.push_mut(Unfinished { queue: way.queue.to_owned(), group, delay });
+                self.unfinished.lock().entry(unfinished.clone()).or_insert(now);
+                self.has_unfinished.notify_one();
+            }
+        }
+        begun
+    }
+
+    /// Waits for wait queues that their messages have not managed to create. A task of the driver [finishes](Self::finish) them.
+    pub(crate) async fn next_unfinished(&self) -> Vec<Unfinished> {
+        while self.unfinished.lock().is_empty() {
+            self.has_unfinished.notified().await;
+        }
+        SystemClock.sleep(RETRY_LIMIT).await;
+        let (mut unfinished, now) = (self.unfinished.lock(), SystemClock.now());
+        unfinished.retain(|_, since| now < after(*since, FINISH_LIMIT));
+        unfinished.keys().cloned().collect()
+    }
+
+    /// Tries to create a wait queue. It stays unfinished unless the broker creates or refuses it.
+    pub(crate) async fn finish(&self, unfinished: &Unfinished, mut commands: impl Commands) {
+        let &Unfinished { ref queue, group, delay } = unfinished;
+        let way = Way { queue, group, delay: Duration::from_millis(delay.millis), delays: vec![delay] };
+        let built = self.build(Sender::Publisher(Duration::ZERO), &way, &mut commands).await;
+        if !built.as_ref().is_err_and(is_undecided) {
+            self.unfinished.lock().remove(unfinished);
+        }
+        if let Err(error) = built {
+            tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot create a wait queue");
         }
     }
 
@@ -178,7 +253,7 @@ impl WayBuilder {
     }
 
     fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         if let Some(declared) = queues.get(queue) {
             return Arc::clone(declared);
         }
@@ -273,6 +348,8 @@ async fn renew_back(way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
 }
 
 async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
+    // A missing queue is not worth a lock and its connection.
+    find_destination(way, commands).await?;
     lock::acquire(commands, via, DECLARE_WAIT_QUEUE, way.queue).await?;
     if find_destination(way, commands).await? {
         commands.declare(Via::Consuming, &way.objects(Part::Back)).await
@@ -292,13 +369,17 @@ fn timeout() -> Error {
     Error::new(ErrorKind::Timeout, DECLARE_WAIT_QUEUE)
 }
 
+/// Returns true if the broker has not answered, or has closed the connection, as it does if it fails to start a queue.
+fn is_undecided(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout)
+}
+
 fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound)
 }
 
 fn not_ready(cause: Error) -> Error {
-    let text =
-        "the wait queue is not ready yet; if this goes on, check the load and the limits of the broker";
+    let text = "the broker is slow to create the wait queue; if this goes on, check its load and its log";
     Error::new(ErrorKind::Refused, DECLARE_WAIT_QUEUE).with_message(text).with_source(cause)
 }
 

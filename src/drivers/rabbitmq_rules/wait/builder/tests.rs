@@ -113,7 +113,7 @@ async fn a_queue_that_was_deleted_after_its_last_delay_gets_no_further_wait_queu
 
     let broker = Broker { look_up_error: Some(ErrorKind::NotFound), ..Broker::default() };
     assert_eq!(send(&builder, &way(2), &broker).await.unwrap_err().kind(), ErrorKind::Unroutable);
-    assert_eq!(*broker.calls.lock(), ["lock", "end", "lock", "end"]);
+    assert_eq!(*broker.calls.lock(), ["end", "end"]);
 }
 
 #[tokio::test]
@@ -136,6 +136,23 @@ async fn a_retry_waits_in_the_process_while_the_broker_is_slow_or_fails_to_start
         let error = send(&WayBuilder::default(), &way(1), &broker).await.unwrap_err();
         assert!(error.kind() == ErrorKind::Refused && error.is_transient(), "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_queue_that_the_broker_has_failed_to_start_is_created_without_a_further_message() {
+    let builder = WayBuilder::default();
+    send(&builder, &way(4), &Broker::default()).await.unwrap();
+    let failing = Broker { queue_error: Some(ErrorKind::Disconnected), ..Broker::default() };
+    send(&builder, &way(1), &failing).await.unwrap_err();
+
+    for broker in [failing, Broker::default()] {
+        broker.calls.lock().clear();
+        for unfinished in builder.next_unfinished().await {
+            builder.finish(&unfinished, &broker).await;
+        }
+        assert_eq!(*broker.calls.lock(), ["lock", "q.wait.v2.1s", "end"]);
+    }
+    assert!(builder.unfinished.lock().is_empty());
 }
 
 #[tokio::test]
