@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::delays::Delay;
 use super::parts::Part;
-use super::{ENTRANCE, Group, Way};
+use super::{Group, Way};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq_rules::lock::{self, Locking};
 use crate::drivers::rabbitmq_rules::restorer::{Object, Via};
@@ -236,13 +236,12 @@ impl WayBuilder {
         let way = Way::back_to(queue);
         let bind = async {
             commands.declare(Via::Consuming, &way.objects(Part::Back)).await?;
-            for group in Group::LASTING {
-                if commands.has_exchange(&group.format_7_name(queue, ENTRANCE)).await? {
-                    // This exchange is auto-delete, but it has lost its binding with the last queue, so nothing deletes it now.
-                    return commands.declare(Via::Consuming, &way.format_7_back_objects()).await;
-                }
+            // Wait queues and publishers of stored format 7 need their auto-delete exchange. Only its first binding is safe,
+            // because nothing deletes it until then.
+            if commands.has_exchange(&way.format_7_back()).await? {
+                return Ok(());
             }
-            Ok(())
+            commands.declare(Via::Consuming, &way.format_7_back_objects()).await
         };
         limited(bind).await
     }

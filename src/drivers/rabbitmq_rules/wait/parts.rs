@@ -2,7 +2,7 @@
 //!
 //! Their settings are a stored format: the broker refuses a process that declares one with other arguments.
 //!
-//! No exchange is auto-delete. If one is deleted while it is being bound, RabbitMQ 4.3.6 to 4.3.8 store a record with which the
+//! No exchange of a way is auto-delete. If one is deleted while it is being bound, RabbitMQ 4.3.6 to 4.3.8 store a record with which the
 //! virtual host cannot start: <https://github.com/rabbitmq/rabbitmq-server/issues/18393>.
 
 use std::time::Duration;
@@ -79,9 +79,13 @@ impl Way<'_> {
         Object::Binding(BindingSpec::queue(self.queue, self.back(), ""))
     }
 
+    pub(super) fn format_7_back(&self) -> String {
+        Group::Usual.format_7_name(self.queue, super::BACK)
+    }
+
     /// Returns the objects through which the wait queues of stored format 7 reach the queue.
     pub(super) fn format_7_back_objects(&self) -> [Object; 2] {
-        let name = Group::Usual.format_7_name(self.queue, super::BACK);
+        let name = self.format_7_back();
         [
             Object::Exchange(strict(ExchangeSpec::fanout(&name)).auto_delete(true)),
             Object::Binding(BindingSpec::queue(self.queue, name, "")),

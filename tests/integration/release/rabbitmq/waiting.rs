@@ -134,16 +134,16 @@ impl Setup {
 }
 
 /// The first version creates all objects. The second one starts on them, and the first one then starts again.
-async fn start_and_retry_on_the_objects_of([first, second]: [Version; 2], setup: Setup) {
+async fn start_and_retry_on_the_objects_of([first, second]: [Version; 2], [setup, of_guest]: [Setup; 2]) {
     let url = Node::shared().await.uri();
     let creator = setup.start(first, &url).await;
     for delay in DELAYS {
         let start = leave_two(&creator, delay).await;
         expect(&creator, &[1, 2], start, delay).await;
     }
-    let guest = setup.start(second, &url).await;
+    let guest = of_guest.start(second, &url).await;
     for delay in DELAYS {
-        let key = setup.publish(&guest).await;
+        let key = of_guest.publish(&guest).await;
         let start = SystemClock.now();
         guest.receive(1, Outcome::RetryAfter(delay)).await;
         creator.receive(2, Outcome::RetryAfter(delay)).await;
@@ -164,20 +164,21 @@ async fn start_and_retry_on_the_objects_of([first, second]: [Version; 2], setup:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_release_starts_and_retries_on_a_queue_that_the_new_version_has_created() {
-    start_and_retry_on_the_objects_of([New, Released], Setup::CreateQueue).await;
+    start_and_retry_on_the_objects_of([New, Released], [Setup::CreateQueue; 2]).await;
 }
 
+/// Its own `declare` would refuse the further arguments, as the upgrade page says.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_release_starts_and_retries_on_a_topology_that_the_new_version_has_declared() {
-    start_and_retry_on_the_objects_of([New, Released], Setup::Topology).await;
+    start_and_retry_on_the_objects_of([New, Released], [Setup::Topology, Setup::CreateQueue]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_new_version_starts_and_retries_on_a_queue_that_the_release_has_created() {
-    start_and_retry_on_the_objects_of([Released, New], Setup::CreateQueue).await;
+    start_and_retry_on_the_objects_of([Released, New], [Setup::CreateQueue; 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_new_version_starts_and_retries_on_a_topology_that_the_release_has_declared() {
-    start_and_retry_on_the_objects_of([Released, New], Setup::Topology).await;
+    start_and_retry_on_the_objects_of([Released, New], [Setup::Topology; 2]).await;
 }
