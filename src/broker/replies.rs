@@ -128,8 +128,17 @@ impl Broker {
             // Boxed, because each reply would otherwise have room for it.
             Some(route) => Box::pin(self.reply_to_queue_or_route(address, route, reply)).await,
         };
-        // A retry would not help.
-        published.or_else(|error| if has_caller_gone(&error) { Ok(()) } else { Err(error) })
+        match published {
+            // A retry would not help.
+            Err(error) if has_caller_gone(&error) => {
+                tracing::debug!(
+                    target: "windlass::broker", id = request.id(), reply_to = address,
+                    "dropping a reply, because its address does not exist; its caller may have gone"
+                );
+                Ok(())
+            }
+            published => published,
+        }
     }
 
     /// Sends a reply to the queue with this address as its name, or else along the route that the address spells.
