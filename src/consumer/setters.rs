@@ -166,8 +166,8 @@ macro_rules! setters {
             ///
             /// A message that waits for its key occupies no worker. The consumer reads past it, up to
             /// [`max_prefetch`](Self::max_prefetch). A failed message [retries in place](crate::guide::reference::ordering#within-one-process): it waits
-            /// in the process, and later messages of its key wait until it is acked or dead-lettered. On RabbitMQ and Kafka, the
-            /// next process continues its attempts. On PostgreSQL, SQLite and Redis, a restart begins them again.
+            /// in the process, and later messages of its key wait until it is acked or dead-lettered. The next process
+            /// continues its attempts, except on SQS and NATS, which count deliveries.
             ///
             /// Several consumers of a queue do not wait for each other. A
             /// [keyed queue](crate::guide::ordering#keyed-queues) keeps the order across processes. On a keyed queue of RabbitMQ or Kafka,

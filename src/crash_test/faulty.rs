@@ -94,6 +94,10 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
         self.driver.set_in_use(token, in_use)
     }
 
+    fn note_mark(&self, token: &D::Token, marked: &Message) {
+        self.driver.note_mark(token, marked);
+    }
+
     fn note_retry(&self, token: &D::Token, retry: WaitingRetry) {
         self.driver.note_retry(token, retry);
     }

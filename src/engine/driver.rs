@@ -141,6 +141,13 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Notes a copy of a delivery that has a later attempt or other headers, and replaces any earlier copy. Store those with
+    /// the next [`Action::Requeue`], and if possible with each [`Action::Extend`], so that they survive a crash. Must not
+    /// block. Only [`RetryStore::Message`](super::RetryStore::Message) needs it.
+    fn note_mark(&self, token: &Self::Token, marked: &Message) {
+        let _ = (token, marked);
+    }
+
     /// Notes the next attempt of a delivery that stays unsettled, and stores it soon, until the message leaves the queue.
     /// Must not block. Only [`RetryStore::Position`](super::RetryStore::Position) needs it.
     fn note_retry(&self, token: &Self::Token, retry: WaitingRetry) {
@@ -167,10 +174,6 @@ pub trait Driver: Send + Sync + 'static {
     }
 
     // The other methods serve single built-in brokers.
-
-    /// Notes that a loop has dropped a delivery. If a requeue follows, a built-in driver stores the mark of this copy.
-    #[doc(hidden)]
-    fn note_drop(&self, _token: &Self::Token, _marked: &Message) {}
 
     /// Returns the place to which [`Action::DeadLetter`] has just moved this message. Must not block.
     #[doc(hidden)]
@@ -261,7 +264,8 @@ pub enum Action {
     /// [discards dead letters](crate::source::SourceOptions::with_discard_dead_letters). Their
     /// [notes](Driver::note_settlement) tell the two apart.
     Remove,
-    /// Returns the message to the queue, unchanged. This must not count as an unsettled delivery.
+    /// Returns the message to the queue, unchanged except for its [mark](Driver::note_mark). This must not count as an
+    /// unsettled delivery.
     Requeue,
     /// Replaces the message with this copy, which is delivered after the delay.
     ///

@@ -1,7 +1,7 @@
 //! Stores the retries that wait in this process, so that the next process continues them.
 //!
-//! Such a message stays unsettled, and returns to its queue unchanged. Without a record of its failures, its attempts would
-//! start again at each deploy, and it might never become a dead letter. No settlement depends on that record: if it is lost,
+//! Such a message stays unsettled, and returns to its queue when the process ends. Without a record of its failures, its
+//! attempts would start again at each deploy, and it might never become a dead letter. No settlement depends on that record: if it is lost,
 //! the message only gets further attempts.
 
 use std::mem::replace;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::buffer::Claim;
 use super::driver::{CALL_LIMIT, Driver};
 use super::recovery::is_unreachable;
+use super::reply::Reply;
 use super::retry_marker::edit;
 use super::retry_store::{RetryStore, WaitingRetry};
 use super::shared::{LOG, Locked, Shared};
@@ -49,16 +50,23 @@ impl<D: Driver> Shared<D> {
         let State { buffer, marker, .. } = &mut **state;
         // Another process may have a lost message by now.
         let Some(claim) = buffer.claim(receipt.number()).filter(|claim| owns(claim)) else { return false };
-        if store == RetryStore::Position {
-            self.driver.note_retry(&claim.token, retry);
+        let token = claim.token.clone();
+        let Some(message) = buffer.message(receipt) else { return false };
+        match store {
+            RetryStore::None => {}
+            RetryStore::Message => {
+                let marked = message.clone().with_attempt(attempt).with_retry_at(retry.due_millis());
+                self.driver.note_mark(&token, &marked.with_id_origin());
+                self.renew(state, receipt.number(), Reply::Unwanted);
+            }
+            RetryStore::Position => self.driver.note_retry(&token, retry),
+            RetryStore::Marker => {
+                marker.set(message, receipt.number(), retry);
+                self.warn_about_marker(state);
+                self.write_marker_soon(state);
+            }
         }
-        let Some(message) = buffer.message(receipt).filter(|_| store == RetryStore::Marker) else {
-            return false;
-        };
-        marker.set(message, receipt.number(), retry);
-        self.warn_about_marker(state);
-        self.write_marker_soon(state);
-        true
+        store == RetryStore::Marker
     }
 
     /// Adds a fetched message to the buffer, with the retry that an earlier delivery has left.
@@ -67,10 +75,12 @@ impl<D: Driver> Shared<D> {
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         store: RetryStore,
-        (message, claim): (Message, Claim<D::Token>),
+        (mut message, claim): (Message, Claim<D::Token>),
         now: Instant,
     ) {
+        let retry_at = message.take_retry_at();
         let retry = match store {
+            RetryStore::Message => retry_at.and_then(|due| WaitingRetry::from_millis(message.attempt(), due)),
             RetryStore::Position => self.driver.noted_retry(&claim.token),
             RetryStore::Marker if state.marker.has_free_lines() => {
                 self.find_in_marker(state, &message, &claim)

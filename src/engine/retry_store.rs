@@ -8,6 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub enum RetryStore {
     /// There is none, so their attempts start again in the next process.
     None,
+    /// In the attempt and a header of each message, through [`note_mark`](super::Driver::note_mark). This needs a broker
+    /// that can change a message without settling it, or as it requeues it.
+    Message,
     /// Beside each message, through [`note_retry`](super::Driver::note_retry) and
     /// [`noted_retry`](super::Driver::noted_retry). This needs a broker whose messages have positions.
     Position,

@@ -51,18 +51,18 @@ impl<D: Driver> Shared<D> {
                 if let Some(allowance) = &mut state.allowance {
                     allowance.note_settlement(self.clock.now() < after(since, self.patience() / 2));
                 }
+                let attempt = message.attempt().saturating_add(receipt.retries());
                 if let Settlement::Nack(nack) = settlement
                     && nack.cause().code() == Message::DROPPED
                 {
-                    self.driver
-                        .note_drop(&claim.token, &message.clone().marked_as_dropped().with_id_origin());
+                    let marked = message.clone().with_attempt(attempt).marked_as_dropped();
+                    self.driver.note_mark(&claim.token, &marked.with_id_origin());
                 }
                 if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. }))
                     && state.marker.finish(receipt.number())
                 {
                     self.write_marker_soon(state);
                 }
-                let attempt = message.attempt().saturating_add(receipt.retries());
                 self.driver.note_settlement(&claim.token, attempt, settlement);
                 let action = match settlement {
                     Settlement::Ack => {

@@ -165,7 +165,7 @@ impl<D: Driver> Shared<D> {
         state.batches.may_overlap = has_keys && !facts.has_costly_requests;
         let stores_retries = match facts.retry_store_for(state.budget.limits.reader) {
             RetryStore::None => false,
-            RetryStore::Position => true,
+            RetryStore::Message | RetryStore::Position => true,
             RetryStore::Marker => state.marker.failure.is_none() && state.delayed.held_bytes() == 0,
         };
         self.watched.send_if_modified(|watched| {

@@ -1,4 +1,4 @@
-//! The time from which a stored message is ready, and the error for which it waits.
+//! The time from which a stored message is ready, and the error and the retry for which it waits.
 //!
 //! Only brokers that list delayed messages store the error. It is a header there, which neither a handler nor a listing sees.
 
@@ -13,6 +13,9 @@ const MAX_ERROR_CHARACTERS: usize = 250;
 
 impl Message {
     pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+
+    /// The header with the time at which a retry is due that a consumer has returned to its queue, in Unix milliseconds.
+    const RETRY_AT: &str = "windlass-retry-at";
 
     /// Returns the time of the publish or the end of the last delay, if the broker reports it.
     pub(crate) fn ready_at(&self) -> Option<SystemTime> {
@@ -30,6 +33,28 @@ impl Message {
     /// Takes milliseconds since the Unix epoch.
     pub(crate) fn with_ready_at_millis(self, millis: Option<u64>) -> Self {
         Self { ready_at: millis.and_then(NonZeroU64::new), ..self }
+    }
+
+    /// Returns the value of the header [`RETRY_AT`](Self::RETRY_AT). A first attempt ignores it, because a program that does
+    /// not know the header can copy it.
+    #[inline]
+    pub(crate) fn retry_at(&self) -> Option<u64> {
+        if self.attempt == 1 {
+            return None;
+        }
+        self.headers().get(Self::RETRY_AT)?.as_i64()?.try_into().ok()
+    }
+
+    pub(crate) fn with_retry_at(self, millis: u64) -> Self {
+        self.with_header(Self::RETRY_AT, i64::try_from(millis).unwrap_or(i64::MAX))
+    }
+
+    /// Undoes [`with_retry_at`](Self::with_retry_at), and returns its time.
+    #[inline]
+    pub(crate) fn take_retry_at(&mut self) -> Option<u64> {
+        let millis = self.retry_at()?;
+        *self = self.clone().edit(|content| drop(content.headers.remove(Self::RETRY_AT)));
+        Some(millis)
     }
 
     /// Returns the cause of the last retry or postponement.

@@ -190,7 +190,7 @@ async fn a_job_on_a_keyed_queue_ends_and_reports_the_messages_behind_a_bad_one()
 
 #[tokio::test]
 async fn a_job_whose_retries_wait_in_the_consumer_warns_unless_the_broker_stores_them() {
-    for (like, warnings) in [("postgres", 1), ("rabbitmq", 0), ("kafka", 0)] {
+    for (like, warnings) in [("nats", 1), ("postgres", 0), ("rabbitmq", 0), ("kafka", 0)] {
         let work = Workload::like(like);
         assert_eq!(remaining_behind_a_bad_message(&work, Consumer::ordered_by_key).await, 10, "{like}");
         assert_eq!(work.warnings_with("their attempts may start again").len(), warnings, "{like}");

@@ -14,6 +14,9 @@ use crate::workload::{Call, Consumer, HOUR, MINUTE, Workload, down, stall};
 
 const BROKERS: [&str; 2] = ["rabbitmq", "kafka"];
 
+/// The brokers that store such a retry in its message. Their keyed queues have none.
+const IN_THE_MESSAGE: [&str; 5] = ["memory", "postgres", "sqlite", "redis", "bullmq"];
+
 fn eight_retries() -> RetryPolicy {
     RetryPolicy::delays([secs(1); 8])
 }
@@ -130,11 +133,26 @@ async fn a_standby_continues_several_keys_when_the_active_replica_dies() {
 
 #[tokio::test]
 async fn ordered_by_continues_on_a_plain_queue() {
-    for like in ["rabbitmq", "amqp10", "kafka"] {
+    for like in ["rabbitmq", "amqp10", "kafka"].into_iter().chain(IN_THE_MESSAGE) {
         let (work, calls) = (Workload::like(like), Calls::default());
         work.publish(2);
         deploy(&work, 5, secs(4), || calls.consumer(&work, 1).ordered_by(|_| Some("a"))).await;
         assert_eq!(calls.attempts(), nine_attempts_each(0..2), "{like}");
+    }
+}
+
+#[tokio::test]
+async fn a_retry_that_is_stored_in_its_message_is_not_early_even_for_a_consumer_without_an_order() {
+    for like in IN_THE_MESSAGE {
+        let (work, calls) = (Workload::like(like), Calls::default());
+        work.publish(1);
+        let consumer = || calls.consumer(&work, 1).retry_policy(RetryPolicy::delays([HOUR; 2]));
+        deploy(&work, 5, secs(4), || consumer().ordered_by(|_| Some("a"))).await;
+        deploy(&work, 1, 3 * HOUR, consumer).await;
+        let calls = Vec::from_iter(calls.0.lock().unwrap().iter().map(|call| (call.1, call.2.as_secs())));
+        assert_eq!(calls, [(1, 0), (2, 3_600), (3, 7_200)], "{like}");
+        let [letter] = &work.queue.dead_letters()[..] else { panic!("{like}") };
+        assert_eq!(letter.headers().get("windlass-retry-at"), None, "{like}");
     }
 }
 

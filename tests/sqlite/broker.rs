@@ -13,6 +13,14 @@ use crate::{File, assert_fails, ids, set_up};
 
 broker_tests! { File::of_thread().open(""); }
 
+crate::support::cases::case!(
+    run,
+    restart_cases,
+    tokio::test,
+    an_ordered_consumer_continues_its_attempts,
+    File::of_thread().open("")
+);
+
 imitation_tests!("sqlite", File::of_thread().open(""));
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The tables and rows of [formats 4 to 7](crate::support::stored), whose schema has version 1.
+//! The tables and rows of [formats 4 to 8](crate::support::stored), whose schema has version 1.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use windlass::broker::{Once, Published};
 use windlass::inbox::Inbox;
 use windlass::source::Nack;
 
+use crate::support::restart_cases::{assert_retry_properties, wait_in_place};
 use crate::support::stored::{
     AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PRIORITY_9, PROPERTIES,
     SCHEDULE_EXPIRY, SCHEDULE_KEY, assert_dead_letter, assert_keyed_backlog, assert_limit_continues,
@@ -275,4 +276,12 @@ async fn a_schedule_of_format_7_continues() {
         "INSERT INTO windlass_keys VALUES ('orders', '{SCHEDULE_KEY}', {SCHEDULE_EXPIRY})"
     ));
     assert_schedule_continues(&file.open("").await).await;
+}
+
+#[tokio::test]
+async fn a_retry_in_place_is_stored_as_in_format_8_while_it_waits() {
+    let (file, broker) = set_up().await;
+    let _running = wait_in_place(&broker).await;
+    until("it is stored", async || file.select::<u32>("SELECT attempt FROM windlass_messages") == 2).await;
+    assert_retry_properties(&file.select::<String>("SELECT properties FROM windlass_messages"));
 }

@@ -8,10 +8,13 @@ use bytes::Bytes;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
 use windlass::consumer::RetryPolicy;
-use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
 
 use super::child::{self, Child};
+use super::stored::recent;
 use super::wait::until;
+
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Runs one release with `ordered_by_key`, until it has made `calls` calls or more. Each message fails three times, and is
 /// then dead-lettered. Returns the body and the attempt of each call.
@@ -39,6 +42,37 @@ pub async fn check_attempts_continue(broker: &Broker, queue: &str) {
     }
     let of = |body| Vec::from_iter(calls.iter().filter(|call| call.0 == body).map(|call| call.1));
     assert_eq!((of("a"), of("b")), (vec![1, 2, 3, 1, 2, 3], vec![1, 2, 3]), "{queue}");
+}
+
+/// The whole test for a broker that stores the attempts in the message.
+pub async fn an_ordered_consumer_continues_its_attempts(broker: &Broker) {
+    broker.create_queue("resumed").await.unwrap();
+    publish_two_keys(broker, "resumed").await;
+    check_attempts_continue(broker, "resumed").await;
+}
+
+/// Returns an ordered consumer of `orders`, in which the only message has failed once, and waits for an hour.
+pub async fn wait_in_place(broker: &Broker) -> ConsumerHandle {
+    broker.publish("orders", Message::new("").with_id("order-7")).await.unwrap();
+    let handle = async |_: Bytes, _: Context| Err::<(), _>(HandlerError::failed("the account is locked"));
+    let consumer = QueueConsumer::with_codec(broker.source("orders").await.unwrap(), Raw, handle);
+    let consumer = consumer.ordered_by(|_| Some("a")).retry_policy(RetryPolicy::delays([HOUR]));
+    let consumer = consumer.start().unwrap();
+    until("the call has failed", async || consumer.stats().retried == 1).await;
+    consumer
+}
+
+/// Checks the stored time of the retry of [`wait_in_place`].
+#[track_caller]
+pub fn assert_due_in_an_hour(millis: &str) {
+    recent(millis.parse::<u64>().unwrap() / 1_000 - HOUR.as_secs());
+}
+
+/// Checks the properties in which that retry is stored.
+#[track_caller]
+pub fn assert_retry_properties(properties: &str) {
+    let time = properties.strip_prefix(r#"{"headers":{"windlass-retry-at":"#).expect(properties);
+    assert_due_in_an_hour(time.strip_suffix("}}").expect(properties));
 }
 
 /// Publishes the messages for [`check_attempts_continue`].

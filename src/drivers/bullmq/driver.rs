@@ -13,7 +13,7 @@ use redis::cmd;
 use uuid::Uuid;
 
 use super::idle::Outlook;
-use super::job::Job;
+use super::job::{Job, Waiting};
 use super::message::Stored;
 use super::queue::Queue;
 use super::{BATCH, LOG, checks, schedulers, scripts, settlement};
@@ -22,7 +22,7 @@ use crate::drivers::redis_client::errors::optional;
 use crate::drivers::redis_client::listener::Listener;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::redis_client::startup::RiskWatch;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Destination, Nack, Settlement};
@@ -131,7 +131,8 @@ impl Driver for BullDriver {
         let usual = self.queue.facts();
         // The limits count a job when it is taken, so it must start at once.
         let is_limited = self.is_limited.load(Ordering::Relaxed);
-        SourceFacts { prefetch_time: if is_limited { Duration::ZERO } else { usual.prefetch_time }, ..usual }
+        let prefetch_time = if is_limited { Duration::ZERO } else { usual.prefetch_time };
+        SourceFacts { prefetch_time, retry_store: RetryStore::Message, ..usual }
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {
@@ -171,6 +172,13 @@ impl Driver for BullDriver {
                 job.notes().dead_letter = Some((attempt, cause.clone()))
             }
             _ => {}
+        }
+    }
+
+    fn note_mark(&self, job: &Job, marked: &Message) {
+        // BullMQ counts the returns of a dropped job by itself.
+        if let Some(due) = marked.retry_at() {
+            job.notes().waiting = Some(Waiting { attempts: marked.attempt() - 1, due });
         }
     }
 

@@ -78,6 +78,16 @@ pub(super) struct Notes {
     pub(super) dead_letter: Option<(u32, Cause)>,
     /// True if a failed job was republished, so that its ack must do nothing.
     pub(super) is_settled: bool,
+    pub(super) waiting: Option<Waiting>,
+}
+
+/// A retry that waits in the consumer, while its job stays active.
+#[derive(Clone, Copy)]
+pub(super) struct Waiting {
+    /// The new value of `attemptsMade`.
+    pub(super) attempts: u32,
+    /// The end of the delay, in milliseconds since the Unix epoch.
+    pub(super) due: u64,
 }
 
 impl Job {

@@ -42,6 +42,8 @@ pub(super) struct Stored {
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
     pub(super) added_at: Option<u64>,
+    /// The time at which the last retry was due that has waited in a consumer.
+    retry_at: Option<u64>,
 }
 
 /// The further fields of a failed job.
@@ -89,6 +91,7 @@ impl FromRedisValue for Stored {
             properties: next(),
             is_base64: next().is_some(),
             added_at: parse(&next()),
+            retry_at: parse(&next()),
         })
     }
 }
@@ -126,6 +129,7 @@ impl Stored {
         let delay = self.options["delay"].as_u64().unwrap_or(0);
         let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);
+        let message = self.retry_at.into_iter().fold(message, Message::with_retry_at);
         let mut message = self.complete(message, &job).with_retry_rule(job.0.rule);
         if let Some(reason) = &self.doom {
             message = doom(&message, Cause::new("failed").with_detail(text(reason)), queue);

@@ -8,7 +8,7 @@ use redis::Cmd;
 use serde_json::json;
 
 use super::failure::reason;
-use super::job::{Job, Lease};
+use super::job::{Job, Lease, Waiting};
 use super::queue::Queue;
 use super::retries::next_delay;
 use super::{BATCH, LOG, scripts};
@@ -78,8 +78,8 @@ impl Step {
             Self::Complete => {
                 script.arg("complete").arg(attempt).arg(job.notes().result.as_deref().unwrap_or("null"))
             }
-            Self::Extend => script.arg("extend"),
-            Self::Requeue => script.arg("requeue"),
+            Self::Extend => write_waiting(script.arg("extend"), job),
+            Self::Requeue => write_waiting(script.arg("requeue"), job),
             Self::Retry { attempts, delay, cause } => {
                 let (reason, stack) =
                     cause.as_ref().map(|cause| (reason(cause), stack.with(cause))).unwrap_or_default();
@@ -100,6 +100,13 @@ impl Step {
                 script.arg(queue.removes_failed_jobs)
             }
         };
+    }
+}
+
+fn write_waiting<'a>(script: &'a mut Cmd, job: &Job) -> &'a mut Cmd {
+    match job.notes().waiting {
+        Some(Waiting { attempts, due }) => script.arg(attempts).arg(due),
+        None => script.arg("").arg(""),
     }
 }
 

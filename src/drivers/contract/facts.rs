@@ -117,6 +117,7 @@ impl BrokerKind {
         has_topologies: true,
         has_topics: true,
         routing: Routing::Exchanges,
+        retry_store: RetryStore::Message,
         header_format: HeaderFormat::Native,
         keying: Keying::Stored,
         has_latest_only: true,
@@ -211,6 +212,7 @@ impl BrokerKind {
         feature: "postgres",
         has_topics: true,
         lease: USUAL_LEASE,
+        retry_store: RetryStore::Message,
         keying: Keying::Stored,
         has_latest_only: true,
         ..Self::new(BrokerFacts {
@@ -241,6 +243,7 @@ impl BrokerKind {
         has_topics: true,
         lease: USUAL_LEASE,
         returning: Returning { requeues_at_end: true, ..Returning::USUAL },
+        retry_store: RetryStore::Message,
         keying: Keying::Stored,
         ..Self::new(BrokerFacts {
             has_groups: true,
@@ -255,6 +258,7 @@ impl BrokerKind {
 
     pub(crate) const BULLMQ: Self = Self {
         lease: USUAL_LEASE,
+        retry_store: RetryStore::Message,
         ..Self::new(BrokerFacts {
             // Failed jobs stay in their queue, so a program can neither choose their place nor publish to it.
             has_dead_letter_queues: false,

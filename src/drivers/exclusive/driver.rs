@@ -148,8 +148,8 @@ impl<R: Registry, D: Driver> Driver for ExclusiveDriver<R, D> {
         self.inner.interrupt_fetch();
     }
 
-    fn note_drop(&self, (token, _): &Self::Token, marked: &Message) {
-        self.inner.note_drop(token, marked);
+    fn note_mark(&self, (token, _): &Self::Token, marked: &Message) {
+        self.inner.note_mark(token, marked);
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

@@ -115,7 +115,7 @@ impl MemoryDriver {
     pub(super) fn set_access(&mut self, access: Access) {
         self.access = access;
         self.facts.capabilities.wait_queues = self.shared.kind.wait_queues.are_used(self.is_owner());
-        if self.is_owner() {
+        if self.is_owner() && self.facts.retry_store == RetryStore::Marker {
             self.facts.retry_store = RetryStore::None;
         }
     }
@@ -286,6 +286,12 @@ impl Driver for MemoryDriver {
             if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. })) {
                 queue.set_retry(*delivery, None);
             }
+        }
+    }
+
+    fn note_mark(&self, delivery: &u64, marked: &Message) {
+        if let Ok(queue) = self.shared.lock().queue(&self.queue) {
+            queue.mark(*delivery, marked);
         }
     }
 

@@ -21,7 +21,7 @@ use super::fetch::Request;
 use super::head::{Head, Surveyor};
 use super::keyed::{self, Promotion};
 use super::member::Member;
-use super::message::{Token, properties, read};
+use super::message::{Mark, Token, properties, read};
 use super::once::remove_expired_keys;
 use super::pool::{SETTLING, closed};
 use super::priorities::{self, Index, Priorities};
@@ -31,7 +31,7 @@ use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{missing, taken};
@@ -167,8 +167,8 @@ impl PostgresDriver {
                 json!({ "delay": UNCOMMITTED.delay(token.attempt, 0).as_secs_f64(), "attempt": token.attempt + 1 })
             }
             Action::Remove => json!({ "remove": true }),
-            Action::Requeue => json!({ "properties": token.marked_properties()? }),
-            Action::Extend => json!({ "lease": self.lease.as_secs_f64() }),
+            Action::Requeue => with_mark(token, json!({}))?,
+            Action::Extend => with_mark(token, json!({ "lease": self.lease.as_secs_f64() }))?,
             // The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
             Action::Retry { message, delay } => json!({
                 "delay": delay.min(&LONGEST_WAIT).as_secs_f64(),
@@ -274,6 +274,15 @@ impl PostgresDriver {
     }
 }
 
+/// Adds the mark of a delivery to a change, if it has one.
+fn with_mark(token: &Token, mut change: Value) -> Result<Value> {
+    if let Some(Mark { attempt, properties }) = token.mark()? {
+        change["attempt"] = attempt.into();
+        change["properties"] = properties.into();
+    }
+    Ok(change)
+}
+
 /// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
 async fn lease_behind(bookmark: &Bookmark, request: &Request<'_>, head: Option<&Head>) -> Result<Vec<Row>> {
     let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
@@ -335,6 +344,7 @@ impl Driver for PostgresDriver {
             // One statement polls for all sources.
             poll_interval: LONGEST_WAIT,
             looks: true,
+            retry_store: RetryStore::Message,
             keys: self.keys.get(),
             lost_connections: self.member.lost_connections(),
             ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
@@ -400,8 +410,8 @@ impl Driver for PostgresDriver {
         }
     }
 
-    fn note_drop(&self, token: &Token, marked: &Message) {
-        token.mark(marked);
+    fn note_mark(&self, token: &Token, marked: &Message) {
+        token.set_mark(marked);
     }
 
     async fn wait(&self) {

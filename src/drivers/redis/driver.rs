@@ -18,7 +18,7 @@ use crate::drivers::redis_client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis_client::listener::SAFETY_INTERVAL;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -148,8 +148,8 @@ impl RedisDriver {
         let (name, delay, changes) = match action {
             Action::Remove => ("remove", 0, Vec::new()),
             Action::Extend => ("extend", 0, Vec::new()),
-            Action::Requeue => match token.marked.get() {
-                Some(marked) => ("requeue", 0, pack(marked, held.attempt(), held.unsettled_deliveries())?),
+            Action::Requeue => match token.marked.lock().as_deref() {
+                Some(marked) => ("requeue", 0, pack(marked, marked.attempt(), held.unsettled_deliveries())?),
                 None => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
             },
             Action::Retry { message, delay } => {
@@ -237,6 +237,7 @@ impl Driver for RedisDriver {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
             looks: true,
+            retry_store: RetryStore::Message,
             keys: self.receiver.keys.get(),
             lost_connections: self.queue.connection.lost_connections(),
             ..SourceFacts::new("redis", capabilities)
@@ -283,8 +284,8 @@ impl Driver for RedisDriver {
         Ok(findings)
     }
 
-    fn note_drop(&self, token: &Self::Token, marked: &Message) {
-        token.marked.get_or_init(|| Box::new(marked.with_error_header()));
+    fn note_mark(&self, token: &Self::Token, marked: &Message) {
+        *token.marked.lock() = Some(Box::new(marked.with_error_header()));
     }
 
     async fn wait(&self) {

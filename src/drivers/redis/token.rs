@@ -1,9 +1,9 @@
 //! Identifies a delivery, and knows if its source can have ended it.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::engine::Action;
 use crate::message::Message;
@@ -17,15 +17,15 @@ pub(super) struct Token {
     pub(super) lease: Option<Bytes>,
     /// Replaces the entry if the stream is trimmed.
     pub(super) message: Message,
-    /// The copy with the mark of a dropped message, for its requeue.
-    pub(super) marked: OnceLock<Box<Message>>,
+    /// The copy that a requeue stores. A renewal cannot, because the entries of a stream never change.
+    pub(super) marked: Mutex<Option<Box<Message>>>,
     /// The number of calls that were meant to end the delivery. One without a reply may have done so.
     settlements: AtomicU32,
 }
 
 impl Token {
     pub(super) fn new(entry: String, is_retry: bool, lease: Option<Bytes>, message: Message) -> Self {
-        Self { entry, is_retry, lease, message, marked: OnceLock::new(), settlements: AtomicU32::new(0) }
+        Self { entry, is_retry, lease, message, marked: Mutex::default(), settlements: AtomicU32::new(0) }
     }
 
     /// Notes that an action is about to be sent.

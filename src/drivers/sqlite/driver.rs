@@ -16,7 +16,7 @@ use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::Trimmer;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Nack, Settlement};
@@ -65,6 +65,7 @@ impl Driver for SqliteDriver {
             // The worker polls for all sources.
             poll_interval: LONGEST_WAIT,
             looks: true,
+            retry_store: RetryStore::Message,
             keys: self.source.keys.get(),
             ..SourceFacts::new("sqlite", Capabilities::new().with_lease(Some(self.source.lease)))
         }
@@ -124,8 +125,8 @@ impl Driver for SqliteDriver {
         }
     }
 
-    fn note_drop(&self, token: &Token, marked: &Message) {
-        token.mark(marked);
+    fn note_mark(&self, token: &Token, marked: &Message) {
+        token.set_mark(marked);
     }
 
     async fn wait(&self) {

@@ -11,7 +11,7 @@ use super::database::Database;
 use super::errors::{Failure, Outcome};
 use super::in_flight::{InFlight, Lease};
 use super::keyed::turns;
-use super::message::{Stored, Token, select_ready};
+use super::message::{Mark, Stored, Token, select_ready};
 use super::priorities::{self, select_urgent};
 use super::queues;
 use super::transaction::{Transaction, millis};
@@ -33,13 +33,17 @@ const LEASE: &str =
     "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
 const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
 const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND delivery = ?2";
-const MARK: &str = "UPDATE windlass_messages SET properties = ?2 WHERE number = ?1";
 const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
 /// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
 const REQUEUE: &str = "
 UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
 WHERE number = ?1 AND delivery = ?2";
+
+/// Each renewal repeats the mark, and SQLite would write the whole row again.
+const MARK: &str = "
+UPDATE windlass_messages SET attempt = ?2, properties = ?3
+WHERE number = ?1 AND (attempt IS NOT ?2 OR properties IS NOT ?3)";
 
 const MOVE: &str = "
 UPDATE windlass_messages
@@ -77,10 +81,8 @@ impl Batch {
 /// An action in the form in which the worker carries it out.
 pub(super) enum Change {
     Remove,
-    Requeue {
-        properties: Option<String>,
-    },
-    Extend,
+    Requeue(Option<Mark>),
+    Extend(Option<Mark>),
     /// The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
     Retry {
         delay: Duration,
@@ -99,8 +101,8 @@ impl Change {
         Ok(match action {
             Action::Remove if token.needs_commit() => Self::RetryUncommitted,
             Action::Remove => Self::Remove,
-            Action::Requeue => Self::Requeue { properties: token.marked_properties()? },
-            Action::Extend => Self::Extend,
+            Action::Requeue => Self::Requeue(token.mark()?),
+            Action::Extend => Self::Extend(token.mark()?),
             Action::Retry { message, delay } => {
                 let properties = json::write(&message.with_error_header())?;
                 Self::Retry { delay: *delay, attempt: message.attempt(), properties }
@@ -260,8 +262,8 @@ impl Source {
             queues::insert(transaction, &self.dead_letters)?;
         }
         let leases = match change {
-            Change::Extend => self.extend(transaction, number, self.new_lease(transaction, delivery))?,
-            Change::Requeue { .. } => {
+            Change::Extend(_) => self.extend(transaction, number, self.new_lease(transaction, delivery))?,
+            Change::Requeue(_) => {
                 let own_end = self.in_flight().get(number, SystemClock.now()).map(|lease| lease.stored_end);
                 transaction.execute(REQUEUE, (number, delivery, now, own_end))?
             }
@@ -273,7 +275,10 @@ impl Source {
             let has_handler_acked = token.is_claimed() && !transaction.prepare(exists)?.exists([number])?;
             return Ok(if has_handler_acked { Ok(()) } else { Err(stale()) });
         }
-        if !matches!(change, Change::Extend) {
+        if let Change::Extend(Some(mark)) | Change::Requeue(Some(mark)) = change {
+            transaction.execute(MARK, (number, mark.attempt, &mark.properties))?;
+        }
+        if !matches!(change, Change::Extend(_)) {
             self.in_flight().remove(number);
             if self.keys.get().max_per_key.is_some() {
                 transaction.waiters.expect(&self.queue, now);
@@ -285,7 +290,7 @@ impl Source {
             transaction.execute(MOVE, (number, queue, now, delay, attempt, keeps_properties, properties))
         };
         match change {
-            Change::Extend => {}
+            Change::Extend(_) => {}
             Change::Retry { delay, attempt, properties } => {
                 _ = move_to(&self.queue, *delay, *attempt, Some(properties))?
             }
@@ -303,12 +308,7 @@ impl Source {
                             `windlass_ack` in your transaction, and commit before the handler returns";
                 return Ok(Err(stale().with_message(text)));
             }
-            Change::Requeue { properties } => {
-                if let Some(properties) = properties {
-                    transaction.execute(MARK, (number, properties))?;
-                }
-                transaction.waiters.expect(&self.queue, now);
-            }
+            Change::Requeue(_) => transaction.waiters.expect(&self.queue, now),
             Change::Remove => _ = transaction.execute(DELETE, [number])?,
         }
         Ok(Ok(()))

@@ -1,9 +1,10 @@
 //! Converts rows to messages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rusqlite::Row;
 use rusqlite::types::ValueRef;
 
@@ -46,8 +47,14 @@ struct Notes {
     claimed: AtomicBool,
     /// True after the nack for a dead letter. Removing the message then discards it, and is no ack.
     is_given_up: AtomicBool,
-    /// The properties with the mark of a dropped message, for its requeue.
-    marked: OnceLock<Result<Option<String>>>,
+    mark: Mutex<Option<Result<Mark>>>,
+}
+
+/// The columns that a requeue or a renewal changes.
+#[derive(Clone)]
+pub(super) struct Mark {
+    pub(super) attempt: u32,
+    pub(super) properties: Option<String>,
 }
 
 impl Token {
@@ -55,13 +62,13 @@ impl Token {
         Self { number: stored.number, delivery, attempt: stored.attempt, notes: Arc::default() }
     }
 
-    pub(super) fn mark(&self, marked: &Message) {
-        self.notes.marked.get_or_init(|| json::write(&marked.with_error_header()));
+    pub(super) fn set_mark(&self, marked: &Message) {
+        let (attempt, properties) = (marked.attempt(), json::write(&marked.with_error_header()));
+        *self.notes.mark.lock() = Some(properties.map(|properties| Mark { attempt, properties }));
     }
 
-    /// Returns the new properties for a requeue, if they change.
-    pub(super) fn marked_properties(&self) -> Result<Option<String>> {
-        self.notes.marked.get().cloned().unwrap_or(Ok(None))
+    pub(super) fn mark(&self) -> Result<Option<Mark>> {
+        self.notes.mark.lock().clone().transpose()
     }
 
     pub(super) fn is_claimed(&self) -> bool {

@@ -33,6 +33,14 @@ crate::support::cases::case!(
     connect(LEASE)
 );
 
+crate::support::cases::case!(
+    run,
+    restart_cases,
+    tokio::test,
+    an_ordered_consumer_continues_its_attempts,
+    connect(LEASE)
+);
+
 crate::support::imitation_cases::imitation_tests!("bullmq", connect(LEASE));
 
 #[tokio::test]

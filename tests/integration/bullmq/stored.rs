@@ -1,4 +1,4 @@
-//! The jobs and keys of [format 3](crate::support::stored).
+//! The jobs and keys of [formats 3 and 8](crate::support::stored).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -8,8 +8,9 @@ use windlass::Message;
 use windlass::bullmq::{JobOptions, NAME, job_name};
 use windlass::source::{Cause, DeadLetter, Nack};
 
-use crate::support::receive;
+use crate::support::restart_cases::{assert_due_in_an_hour, wait_in_place};
 use crate::support::stored::{AT, PROPERTIES, assert_order, order, recent};
+use crate::support::{receive, until};
 use crate::{ack_next, plain, run, with_queue};
 
 const FIELDS: [(&str, &str); 9] = [
@@ -182,4 +183,13 @@ async fn a_dead_letter_is_reserved_and_retried_as_in_format_3() {
     source.nack(delivery.receipt, Nack::retry_after(HOUR, "test")).await.unwrap();
     assert_eq!(run::<String>(&redis, "GET bull:orders:2:windlass").await, "");
     assert_eq!(run::<String>(&redis, "HGET bull:orders:2 windlass:attempt").await, "2");
+}
+
+#[tokio::test]
+async fn a_retry_in_place_is_stored_as_in_format_8_while_it_waits() {
+    let (server, broker) = with_queue().await;
+    let (redis, _running) = (plain(&server).await, wait_in_place(&broker).await);
+    let attempts = async || run::<Option<u32>>(&redis, "HGET bull:orders:1 atm").await;
+    until("it is stored", async || attempts().await == Some(1)).await;
+    assert_due_in_an_hour(&run::<String>(&redis, "HGET bull:orders:1 windlass:retryAt").await);
 }

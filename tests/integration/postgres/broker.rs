@@ -16,6 +16,14 @@ broker_tests! {
     async { windlass::open(&url(shared_server().await)).await.unwrap() };
 }
 
+crate::support::cases::case!(
+    run,
+    restart_cases,
+    tokio::test,
+    an_ordered_consumer_continues_its_attempts,
+    async { windlass::open(&url(shared_server().await)).await.unwrap() }
+);
+
 crate::support::imitation_cases::imitation_tests!("postgres", async {
     windlass::open(&url(shared_server().await)).await.unwrap()
 });

@@ -1,4 +1,4 @@
-//! The schema and rows of [formats 2 to 7](crate::support::stored).
+//! The schema and rows of [formats 2 to 8](crate::support::stored).
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use windlass::source::Nack;
 use windlass::{Broker, Message};
 
 use crate::released::{SCHEMA as FORMAT_2, SCHEMA_4 as FORMAT_5, SCHEMA_5 as FORMAT_6, SCHEMA_6 as FORMAT_7};
+use crate::support::restart_cases::{assert_retry_properties, wait_in_place};
 use crate::support::stored::{
     AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PRIORITY_9, PROPERTIES,
     SCHEDULE_EXPIRY, SCHEDULE_KEY, assert_dead_letter, assert_keyed_backlog, assert_limit_continues,
@@ -297,4 +298,13 @@ async fn a_schedule_of_format_7_continues() {
     );
     client.batch_execute(&store).await.unwrap();
     assert_schedule_continues(&windlass::open(&url).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_retry_in_place_is_stored_as_in_format_8_while_it_waits() {
+    let (broker, client) = database("stored_in_place", &[FORMAT_7]).await;
+    let _running = wait_in_place(&broker).await;
+    let attempts = async || texts(&client, "SELECT attempt::text FROM windlass.messages").await;
+    until("it is stored", async || attempts().await == ["2"]).await;
+    assert_retry_properties(&row(&client).await.1);
 }

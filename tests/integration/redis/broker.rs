@@ -16,6 +16,14 @@ broker_tests! {
     connect();
 }
 
+crate::support::cases::case!(
+    run,
+    restart_cases,
+    tokio::test,
+    an_ordered_consumer_continues_its_attempts,
+    connect()
+);
+
 crate::support::imitation_cases::imitation_tests!("redis", connect());
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The keys and fields of [formats 2, 4 and 5](crate::support::stored).
+//! The keys and fields of [formats 2, 4, 5 and 8](crate::support::stored).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
 use crate::support::receive;
+use crate::support::restart_cases::{assert_retry_properties, wait_in_place};
 use crate::support::stored::{
     AT, BODY, DROPPED, KEY_A, KEY_B, KEYED_OUTBOX_ROW, PROPERTIES, assert_dead_letter, assert_keyed_backlog,
     assert_limit_continues, assert_order, cause, dead_letter_properties, dead_lettered_at, drop_a_delivery,
@@ -266,4 +267,13 @@ async fn a_dropped_message_is_marked_as_in_format_5() {
     let (server, broker) = with_queue().await;
     drop_a_delivery(&broker).await;
     assert_eq!(first(&plain(&server).await, "orders").await["properties"], DROPPED.as_bytes());
+}
+
+#[tokio::test]
+async fn a_retry_in_place_is_stored_as_in_format_8_when_its_consumer_stops() {
+    let (server, broker) = with_queue().await;
+    assert!(wait_in_place(&broker).await.stop().await.error.is_none());
+    let stored = first(&plain(&server).await, "orders").await;
+    assert_eq!(stored["attempt"], b"2");
+    assert_retry_properties(str::from_utf8(&stored["properties"]).unwrap());
 }

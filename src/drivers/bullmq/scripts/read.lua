@@ -2,7 +2,7 @@
 local function read(id)
   local job = redis.pcall(
     'HMGET', prefix .. id, 'name', 'data', 'opts', 'atm', 'ats', 'stc', 'rjk', 'defa', 'stacktrace', 'windlass:id',
-    'windlass:properties', 'windlass:base64', 'timestamp'
+    'windlass:properties', 'windlass:base64', 'timestamp', 'windlass:retryAt'
   )
   if not (job[1] or job[2] or job[3]) then return nil, 0 end
   local size = #(job[2] or '') + #(job[11] or '')

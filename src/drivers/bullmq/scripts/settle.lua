@@ -16,7 +16,7 @@ local actions = {}
 function actions.fail(step, job)
   report_failure(job.key, step.text)
   call('HSET', job.key, 'stacktrace', step.stack, 'windlass:cause', step.cause, 'windlass:failedOn', now)
-  call('HDEL', job.key, 'defa')
+  call('HDEL', job.key, 'defa', 'windlass:retryAt')
   local outcome = { state = 'failed', field = 'failedReason', value = step.text, attempts = step.attempts }
   outcome.rule = step.is_removed == '1' or job.options.removeOnFail
   finish(queue, step.id, outcome, job.deduplication)
@@ -37,13 +37,21 @@ end
 
 function actions.retry(step, job)
   call('HSET', job.key, 'atm', step.attempts)
+  call('HDEL', job.key, 'windlass:retryAt')
   if step.stack ~= '' then call('HSET', job.key, 'failedReason', step.text, 'stacktrace', step.stack) end
   if step.delay == '0' then return enqueue(queue, step.id, job.options.lifo == true, 'active') end
   call('HSET', job.key, 'delay', step.delay)
   postpone(queue, step.id, tonumber(step.delay))
 end
 
+-- Stores the retry that waits in the consumer, if there is one. The write must not bring back a deleted job.
+local function store_waiting(step)
+  local key = prefix .. step.id
+  if step.due ~= '' and exists(key) then call('HSET', key, 'atm', step.attempts, 'windlass:retryAt', step.due) end
+end
+
 function actions.requeue(step)
+  store_waiting(step)
   enqueue(queue, step.id, true, 'active')
 end
 
@@ -62,6 +70,7 @@ local function settle(step)
   if call('GET', key .. ':lock') ~= step.token then return 'stale' end
   if step.action == 'extend' then
     call('PEXPIRE', key .. ':lock', lease)
+    store_waiting(step)
     return 'done'
   end
   local fields, result = call('HMGET', key, 'opts', 'deid', 'windlass:id', 'name'), 'stale'
@@ -79,9 +88,9 @@ end
 
 local FIELDS = {
   complete = { 'attempts', 'text' },
-  extend = {},
+  extend = { 'attempts', 'due' },
   fail = { 'attempts', 'text', 'stack', 'cause', 'is_removed' },
-  requeue = {},
+  requeue = { 'attempts', 'due' },
   retry = { 'attempts', 'delay', 'text', 'stack' },
 }
 

@@ -1,4 +1,4 @@
-//! Imitates the places in which RabbitMQ and Kafka store retries that wait in a process.
+//! Imitates the places in which brokers store retries that wait in a process.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::Queue;
 use crate::engine::WaitingRetry;
+use crate::message::Message;
 
 #[derive(Default)]
 pub(in crate::drivers::memory) struct WaitingRetries {
@@ -15,6 +16,14 @@ pub(in crate::drivers::memory) struct WaitingRetries {
 }
 
 impl Queue {
+    /// Stores the retry in the message itself. The note of its requeue marks a dropped message.
+    pub(crate) fn mark(&mut self, delivery: u64, marked: &Message) {
+        if let (Some(entry), Some(due)) = (self.in_flight.get_mut(&delivery), marked.retry_at()) {
+            let message = &mut entry.stored.message;
+            *message = message.clone().with_attempt(marked.attempt()).with_retry_at(due);
+        }
+    }
+
     /// Stores the retry of a delivery, or with `None` removes it.
     pub(crate) fn set_retry(&mut self, delivery: u64, retry: Option<WaitingRetry>) {
         let Some(number) = self.in_flight.get(&delivery).map(|entry| entry.stored.number) else { return };
