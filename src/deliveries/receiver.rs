@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::delivery::StreamDelivery;
 use crate::consumer::RetryPolicy;
-use crate::consumer::feed::{Buffer, Feed, Started};
+use crate::consumer::feed::{Buffer, Feed};
 use crate::error::Result;
 use crate::handler::unknown_kinds::Sighting;
 use crate::handler::{Decoder, HandlerError};
@@ -36,13 +36,15 @@ impl Receiver {
                     Ok(()) => decoder.decode(started.message()).await,
                     Err(unknown) => Err(unknown),
                 };
-                match decoded.and_then(|payload| self.check_expiry(decoder, &started).map(|()| payload)) {
+                let error = match decoded {
+                    Ok(_) if decoder.may_wait() && self.feed.has_expired(&started) => HandlerError::Expired,
                     Ok(payload) => {
                         return Ok((payload, StreamDelivery::new(started, Arc::clone(&self.feed))));
                     }
-                    // The loop never sees this message, so it gets the default retries.
-                    Err(error) => self.feed.decide_result(&mut started, &Err(error), &RetryPolicy::default()),
-                }
+                    Err(error) => error,
+                };
+                // The loop never sees this message, so it gets the default retries.
+                self.feed.decide_result(&mut started, &Err(error), &RetryPolicy::default());
             }
             // The feed logs a failure, and the message then arrives again. The box keeps this future small.
             let _ = Box::pin(self.feed.settle_in_background(started)).await;
@@ -51,11 +53,6 @@ impl Receiver {
                 source.clock().sleep(PAUSE).await;
             }
         }
-    }
-
-    /// Returns an error if the message has expired while it was decoded.
-    fn check_expiry<T: 'static>(&self, decoder: &Decoder<T>, started: &Started) -> Result<(), HandlerError> {
-        if decoder.may_wait() && self.feed.has_expired(started) { Err(HandlerError::Expired) } else { Ok(()) }
     }
 
     fn sighting(&self) -> Sighting<'_> {

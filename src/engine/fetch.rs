@@ -17,7 +17,7 @@ use super::surplus::{CHECK_INTERVAL, FEW};
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
-use crate::source::{DeadLetter, Prefetch};
+use crate::source::{DeadLetter, Prefetch, Receipt};
 
 /// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
 const FALLBACK_POLL: Duration = Duration::from_secs(1);
@@ -287,10 +287,14 @@ impl<D: Driver> Shared<D> {
                 if has_headers {
                     message = message.without_origin_header();
                 }
+                let retry = self.take_stored_retry(state, store, &mut message, &claim);
+                state.surplus.note_fetched(&message);
                 let message =
                     message.seeded_by(&*self.clock).with_attempt(attempt).with_received_at(received_at);
-                state.surplus.note_fetched(&message);
-                self.admit(state, store, (message, claim), now);
+                match retry {
+                    Some(retry) => self.resume(state, store, (message, claim), retry),
+                    None => state.buffer.push(Receipt::new(), message, claim, now),
+                }
             }
         }
         state.sort_surplus();

@@ -6,7 +6,7 @@
 
 use std::mem::replace;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::buffer::Claim;
 use super::driver::{CALL_LIMIT, Driver};
@@ -69,27 +69,21 @@ impl<D: Driver> Shared<D> {
         store == RetryStore::Marker
     }
 
-    /// Adds a fetched message to the buffer, with the retry that an earlier delivery has left.
+    /// Returns the retry that an earlier delivery has left for a fetched message. Then call [`resume`](Self::resume).
     #[inline]
-    pub(super) fn admit(
+    pub(super) fn take_stored_retry(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         store: RetryStore,
-        (mut message, claim): (Message, Claim<D::Token>),
-        now: Instant,
-    ) {
+        message: &mut Message,
+        claim: &Claim<D::Token>,
+    ) -> Option<WaitingRetry> {
         let retry_at = message.take_retry_at();
-        let retry = match store {
+        match store {
             RetryStore::Message => retry_at.and_then(|due| WaitingRetry::from_millis(message.attempt(), due)),
             RetryStore::Position => self.driver.noted_retry(&claim.token),
-            RetryStore::Marker if state.marker.has_free_lines() => {
-                self.find_in_marker(state, &message, &claim)
-            }
+            RetryStore::Marker if state.marker.has_free_lines() => self.find_in_marker(state, message, claim),
             RetryStore::Marker | RetryStore::None => None,
-        };
-        match retry {
-            Some(retry) => self.resume(state, store, (message, claim), self.in_place(retry)),
-            None => state.buffer.push(Receipt::new(), message, claim, now),
         }
     }
 
@@ -110,14 +104,14 @@ impl<D: Driver> Shared<D> {
 
     /// Leaves the rest of the delay to a reader that retries in place, and otherwise holds the message for it.
     #[cold]
-    fn resume(
+    pub(super) fn resume(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         store: RetryStore,
         (message, claim): (Message, Claim<D::Token>),
-        retry: RetryInPlace,
+        retry: WaitingRetry,
     ) {
-        let receipt = Receipt::new();
+        let (receipt, retry) = (Receipt::new(), self.in_place(retry));
         if store == RetryStore::Marker {
             state.marker.hold(&message, receipt.number());
         }

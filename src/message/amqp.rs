@@ -103,6 +103,7 @@ impl Message {
     }
 
     /// Returns the time that a received message must still wait, and forgets it.
+    #[inline]
     pub(crate) fn take_rest_of_delay(&mut self) -> Option<Duration> {
         let properties = self.metadata::<Properties>()?;
         let rest = properties.for_copies.rest_of_delay?;

@@ -1,11 +1,22 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 
 /// The headers of a message, sorted by name.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Headers(BTreeMap<String, HeaderValue>);
+#[derive(Clone, Default)]
+pub struct Headers {
+    values: BTreeMap<String, HeaderValue>,
+    /// The [`length_bit`] of each name that was ever set. windlass looks for several headers in each message, and this rules
+    /// out most of them without a search.
+    lengths: u64,
+}
+
+#[inline]
+fn length_bit(name: &str) -> u64 {
+    1 << (name.len() % 64)
+}
 
 /// The value of a header.
 ///
@@ -50,29 +61,30 @@ impl Headers {
     /// Returns the value of a header.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&HeaderValue> {
-        // Most messages have no headers, and windlass looks for several in each.
-        if self.0.is_empty() { None } else { self.0.get(name) }
+        if self.lengths & length_bit(name) == 0 { None } else { self.values.get(name) }
     }
 
     /// Sets a header. Returns its previous value.
     pub fn insert(&mut self, name: impl Into<String>, value: impl Into<HeaderValue>) -> Option<HeaderValue> {
-        self.0.insert(name.into(), value.into())
+        let name = name.into();
+        self.lengths |= length_bit(&name);
+        self.values.insert(name, value.into())
     }
 
     /// Removes a header. Returns its value.
     pub fn remove(&mut self, name: &str) -> Option<HeaderValue> {
-        self.0.remove(name)
+        self.values.remove(name)
     }
 
     /// Returns the number of headers.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.values.len()
     }
 
     /// Returns true if there are no headers.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.values.is_empty()
     }
 
     /// Returns the approximate size in memory.
@@ -82,12 +94,12 @@ impl Headers {
 
     /// Returns the names in order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.values.keys().map(String::as_str)
     }
 
     /// Returns names and values, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &HeaderValue)> {
-        self.0.iter().map(|(name, value)| (name.as_str(), value))
+        self.values.iter().map(|(name, value)| (name.as_str(), value))
     }
 }
 
@@ -102,7 +114,22 @@ impl<'a> IntoIterator for &'a Headers {
 
 impl<N: Into<String>, V: Into<HeaderValue>> FromIterator<(N, V)> for Headers {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(headers: I) -> Self {
-        Self(headers.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
+        let values: BTreeMap<String, _> =
+            headers.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let lengths = values.keys().fold(0, |lengths, name| lengths | length_bit(name));
+        Self { values, lengths }
+    }
+}
+
+impl PartialEq for Headers {
+    fn eq(&self, other: &Self) -> bool {
+        self.values == other.values
+    }
+}
+
+impl fmt::Debug for Headers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Headers").field(&self.values).finish()
     }
 }
 
@@ -225,4 +252,18 @@ impl From<usize> for HeaderValue {
     fn from(number: usize) -> Self {
         (number as u64).into()
     }
+}
+
+#[test]
+fn headers_are_found_and_compared_however_they_were_built() {
+    let names = ["", "a", "b", "tenant", &"x".repeat(64), &"x".repeat(65)];
+    let collected = Headers::from_iter(names.map(|name| (name, name)));
+    let mut edited = Headers::from_iter([("removed", true)]);
+    for name in names {
+        assert_eq!(edited.get(name), None);
+        edited.insert(name, name);
+        assert_eq!([&edited, &collected].map(|headers| headers.get(name)?.as_str()), [Some(name); 2]);
+    }
+    edited.remove("removed");
+    assert_eq!((edited.get("removed"), &edited), (None, &collected));
 }
