@@ -72,6 +72,13 @@ fn resume_retry(control: &Control, in_flight: &mut InFlight) {
     let Delivery { message, receipt } =
         retry.resume(Delivery { message: in_flight.message.clone(), receipt });
     (in_flight.message, in_flight.receipt) = (message, Some(receipt));
+    // A prime suspect holds up all keys until it has run alone, and each further crash would bring its dead letter closer.
+    if control.rules.limits_deliveries
+        && in_flight.message.is_prime_suspect()
+        && !in_flight.notes.has_waited_in_place
+    {
+        return;
+    }
     // Near the delivery limit, the message could be dropped before its delay ends. An operator who names one waits for it.
     if control.rules.retries_in_place(in_flight) && !control.poison_ids.contains(&in_flight.message) {
         in_flight.since = in_flight.since.max(retry.due);

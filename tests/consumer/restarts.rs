@@ -157,6 +157,50 @@ async fn a_retry_that_is_stored_in_its_message_is_not_early_even_for_a_consumer_
 }
 
 #[tokio::test]
+async fn a_retry_that_another_replica_returns_does_not_end_the_delay_of_its_key() {
+    for like in IN_THE_MESSAGE.into_iter().chain(["rabbitmq"]) {
+        let (work, calls) = (Workload::like(like), Calls::default());
+        let consumer =
+            || calls.consumer(&work, 2).retry_policy(RetryPolicy::delays([MINUTE])).ordered_by(|_| Some("a"));
+        work.publish(1);
+        deploy(&work, 1, secs(5), consumer).await;
+        let other = work.queue.source();
+        let _held = other.receive().await.unwrap();
+        other.release().await.unwrap();
+        let _running = consumer().start().unwrap();
+        work.publish(1);
+        work.clock.advance(secs(2)).await;
+        other.close().await.unwrap();
+        work.clock.advance(5 * MINUTE).await;
+        let calls =
+            Vec::from_iter(calls.0.lock().unwrap().iter().map(|call| (call.0, call.1, call.2.as_secs())));
+        assert_eq!(calls, [(0, 1, 0), (1, 1, 5), (1, 2, 65), (0, 2, 65)], "{like}");
+    }
+}
+
+#[tokio::test]
+async fn a_retry_that_crashes_have_made_a_prime_suspect_runs_at_once() {
+    for like in ["memory", "postgres", "sqlite", "bullmq", "rabbitmq"] {
+        let work = Workload::like(like);
+        work.publish(3);
+        let consumer = || {
+            let consumer =
+                work.consumer(|call| if call.number + call.attempt == 1 { down() } else { Ok(()) });
+            consumer.ordered_by(|_| Some("a")).retry_policy(RetryPolicy::delays([HOUR]))
+        };
+        for _ in 0..15 {
+            let killed = consumer().start().unwrap();
+            work.clock.advance(secs(4)).await;
+            work.queue.cut_connections();
+            stop(&work, killed).await;
+        }
+        assert_eq!(work.calls(), 1, "{like}");
+        deploy(&work, 1, secs(4), consumer).await;
+        assert_eq!((work.calls(), work.queue.acked()), (4, 3), "{like}");
+    }
+}
+
+#[tokio::test]
 async fn a_loop_over_a_stream_continues() {
     for like in BROKERS {
         let (work, mut calls) = (keyed(like).await, Vec::new());

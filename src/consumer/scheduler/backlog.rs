@@ -9,6 +9,7 @@ use rustc_hash::FxHashMap;
 
 use crate::consumer::in_flight::{InFlight, Place};
 use crate::consumer::stall::{FailingKey, Streak};
+use crate::message::Message;
 use crate::source::crashes::Suspicion;
 use crate::source::{Cause, Nack};
 
@@ -103,7 +104,7 @@ impl Backlog {
         in_flight.place.number = self.arrivals;
         let place = &in_flight.place;
         if let (Some(key), Some(_)) = (place.key, place.resumes_at) {
-            self.end_lost_retry(key);
+            self.end_lost_retry(key, &in_flight.message);
         }
         if place.key.is_some() && !(self.behind_any_key.is_empty() && self.may_join_a_line(place)) {
             return self.behind_any_key.push_back(in_flight);
@@ -112,10 +113,15 @@ impl Backlog {
     }
 
     /// Ends the wait of a retry that the broker has delivered again. Its lost line would otherwise take up room until then.
-    fn end_lost_retry(&mut self, key: u64) {
-        let Some(failing) = self.lines.get_mut(&key).and_then(|line| line.failing.take()) else { return };
-        self.interrupted.insert(key, failing);
-        let wait = self.delayed.iter().find(|(_, lost)| lost.place.key == Some(key)).map(|(wait, _)| *wait);
+    fn end_lost_retry(&mut self, key: u64, delivered: &Message) {
+        let Some(line) = self.lines.get_mut(&key).filter(|line| line.failing.is_some()) else { return };
+        let waiting = self.delayed.iter().find(|(_, waiting)| waiting.place.key == Some(key));
+        // Another process can return the retry of another message with this key.
+        if waiting.is_some_and(|(_, waiting)| waiting.message.fingerprint() != delivered.fingerprint()) {
+            return;
+        }
+        self.interrupted.extend(line.failing.take().map(|failing| (key, failing)));
+        let wait = waiting.map(|(wait, _)| *wait);
         wait.and_then(|wait| self.delayed.remove(&wait)).into_iter().for_each(|lost| self.push_ready(lost));
     }
 
