@@ -113,6 +113,42 @@ async fn a_crash_loop_loses_no_message_of_a_declared_quorum_queue() {
     assert_eq!(take_ids(node, &["orders", "orders.dlq"]).await.len(), 100);
 }
 
+/// A service that every tenth message kills. It sends the id of each other one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the test of poison messages"]
+async fn child_that_poison_messages_kill() {
+    let broker = windlass::open(&child::arguments()[0]).await.unwrap();
+    broker.declare(&orders()).await.unwrap();
+    let ship = async |_: u32, context: Context| {
+        if context.message().id().ends_with('0') {
+            std::process::exit(1);
+        }
+        child::send(context.message().id());
+        Ok::<_, HandlerError>(())
+    };
+    let consumer = QueueConsumer::new(broker.source("orders").await.unwrap(), ship).max_concurrent(16);
+    consumer.stop_when_idle(Duration::from_secs(2)).run(std::future::pending::<()>()).await.unwrap();
+    child::send("idle");
+}
+
+#[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
+async fn poison_messages_take_no_healthy_one_from_a_declared_quorum_queue() {
+    let (node, broker) = connect().await;
+    broker.declare(&orders()).await.unwrap();
+    publish(&broker, 0..100).await;
+    let (mut handled, mut starts) = (BTreeSet::new(), 0..500);
+    while !handled.remove("idle") {
+        starts.next().expect("the crash loop ends");
+        let mut service = Child::start("declared::child_that_poison_messages_kill", &[&node.uri()]);
+        while let Some(id) = service.receive().await {
+            handled.insert(id);
+        }
+    }
+    let (poison, healthy) = (0..100).map(|id| id.to_string()).partition(|id| id.ends_with('0'));
+    assert_eq!((take_ids(node, &["orders.dlq"]).await, handled), (poison, healthy));
+}
+
 #[tokio::test]
 async fn a_message_that_a_policy_removes_from_a_declared_queue_becomes_a_dead_letter() {
     let (node, broker) = connect().await;
