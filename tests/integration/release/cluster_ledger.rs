@@ -110,12 +110,13 @@ async fn each_message_is_handled_or_dead_lettered_with_its_key_and_its_priority(
             [0, 1, 2].map(|next| format!("127.0.0.1:{}", cluster.nodes[(first + next) % 3].amqp_port()));
         format!("amqp://guest:guest@{}", hosts.join(","))
     };
-    let broker = windlass::open(&url(0)).await.unwrap();
-    broker.declare(&ledger_topology()).await.unwrap();
+    // As in a deploy, the release has created the queues. It would refuse the safer arguments of new ones.
     let mut replicas = Vec::new();
     for index in 0..3 {
         replicas.push(Replica::start(Version::Released, &url(index), &journal).await);
     }
+    let broker = windlass::open(&url(0)).await.unwrap();
+    broker.declare(&ledger_topology()).await.unwrap();
 
     let publishing = tokio::spawn(publish(broker.clone()));
     let lost = cluster.leader("/", QUEUE).await;
