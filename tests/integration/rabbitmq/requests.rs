@@ -145,6 +145,19 @@ async fn a_request_is_acked_only_if_its_reply_is_confirmed_or_its_caller_has_gon
     assert_eq!(worker.stop().await.stats.acked, 1);
 }
 
+/// Returns a direct reply-to address that has no caller, and a slash in its Base64. Older brokers close the connection if it
+/// does not name one of their nodes.
+async fn address_of_gone_caller(broker: &Broker) -> String {
+    broker.create_queue("callers").await.unwrap();
+    let source = broker.source("callers").await.unwrap();
+    let request = tokio::select! {
+        reply = broker.request("callers", "", LIMIT) => panic!("{reply:?}"),
+        delivery = receive(&source) => delivery.message,
+    };
+    let (channel, _key) = request.reply_to().unwrap().rsplit_once('.').unwrap();
+    format!("{channel}.AA+xy/zAAAAAAAAAAAAAAA==")
+}
+
 /// Binds `shop` to the exchange `replies`, also for the key that is in the name of the queue `replies/own`.
 async fn declare_replies(broker: &Broker) {
     let mut topology = Topology::new().exchange(ExchangeSpec::direct("replies"));
@@ -173,7 +186,7 @@ async fn a_handler_replies_to_each_address_of_spring() {
         let reply = until_some(address, async || raw.get(queue).await).await;
         assert_eq!(reply.properties.correlation_id().as_ref().map(|id| id.as_str()), Some(address));
     }
-    for gone in ["replies/gone", "gone/shop", "amq.rabbitmq.reply-to.g1h2/AA+x.y/z=="] {
+    for gone in ["replies/gone", "gone/shop", &address_of_gone_caller(&broker).await] {
         broker.reply(&Message::new("").with_reply_to(gone), "").await.unwrap();
     }
     assert_eq!(raw.count("shop").await, Some((0, 0)));
@@ -187,6 +200,7 @@ async fn a_reply_needs_only_the_permission_for_its_exchange_and_fails_without_it
         let uri = node.uri_of(user, ["", write, ""]).await;
         windlass::open(&format!("{uri}?publish_timeout_ms=60000")).await.unwrap()
     };
+    let gone = address_of_gone_caller(&broker).await;
     let reply =
         async |worker: &Broker, address| worker.reply(&Message::new("").with_reply_to(address), "").await;
 
@@ -201,7 +215,7 @@ async fn a_reply_needs_only_the_permission_for_its_exchange_and_fails_without_it
     let worker = connect("to-queues", "^amq.default$").await;
     assert_eq!(reply(&worker, "replies/shop").await.unwrap_err().kind(), ErrorKind::Refused);
     reply(&worker, "replies/own").await.unwrap();
-    reply(&worker, "amq.rabbitmq.reply-to.g1h2/AA+x.y/z==").await.unwrap();
+    reply(&worker, &gone).await.unwrap();
 }
 
 #[tokio::test]

@@ -401,7 +401,10 @@ async fn the_first_refusal_of_a_delay_has_the_missing_grant() {
     let broker = Foreign::new("orders", json!({})).await.connect(NO_CONFIGURE).await;
     let error = broker.publish_after("orders", "", SOON).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Refused && !error.is_transient(), "{error}");
-    for part in ["lacks the `configure` permission", "set_permissions", r"'CONFIGURE|^orders\.wait\.'"] {
+    // RabbitMQ 3.10 does not say which one it is.
+    let is_named = Node::shared().await.series() >= Series(4, 0);
+    let lacks = if is_named { "lacks the `configure` permission" } else { "lacks a permission" };
+    for part in [lacks, "set_permissions", r"'CONFIGURE|^orders\.wait\.'"] {
         assert!(error.to_string().contains(part), "{error}");
     }
 }
