@@ -1,8 +1,8 @@
 //! Stores the retries that wait in this process, so that the next process continues them.
 //!
 //! Such a message stays unsettled, and returns to its queue when the process ends. Without a record of its failures, its
-//! attempts would start again at each deploy, and it might never become a dead letter. No settlement depends on that record: if it is lost,
-//! the message only gets further attempts.
+//! attempts would start again at each deploy, and it might never become a dead letter. No settlement depends on that record:
+//! if it is lost, the message only gets further attempts.
 
 use std::mem::replace;
 use std::sync::Arc;
