@@ -157,6 +157,15 @@ async fn a_retry_that_is_stored_in_its_message_is_not_early_even_for_a_consumer_
 }
 
 #[tokio::test]
+async fn a_copied_due_time_does_not_delay_a_new_message() {
+    let (work, calls) = (Workload::like("postgres"), Calls::default());
+    let in_2100 = 4_102_444_800_000_i64;
+    work.queue.publish(work.message().with_header("windlass-retry-at", in_2100));
+    deploy(&work, 1, Duration::from_millis(500), || calls.consumer(&work, 1).ordered_by(|_| Some("a"))).await;
+    assert_eq!(calls.attempts(), [(0, 1)]);
+}
+
+#[tokio::test]
 async fn a_retry_that_another_replica_returns_does_not_end_the_delay_of_its_key() {
     for like in IN_THE_MESSAGE.into_iter().chain(["rabbitmq"]) {
         let (work, calls) = (Workload::like(like), Calls::default());
@@ -185,7 +194,7 @@ async fn a_retry_that_crashes_have_made_a_prime_suspect_runs_at_once() {
         work.publish(3);
         let consumer = || {
             let consumer =
-                work.consumer(|call| if call.number + call.attempt == 1 { down() } else { Ok(()) });
+                work.consumer(|call| if (call.number, call.attempt) == (0, 1) { down() } else { Ok(()) });
             consumer.ordered_by(|_| Some("a")).retry_policy(RetryPolicy::delays([HOUR]))
         };
         for _ in 0..15 {

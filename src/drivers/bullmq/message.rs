@@ -42,7 +42,7 @@ pub(super) struct Stored {
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
     pub(super) added_at: Option<u64>,
-    /// The time at which the last retry was due that has waited in a consumer.
+    /// The due time of the last retry in place.
     retry_at: Option<u64>,
 }
 
