@@ -96,6 +96,8 @@ pub(crate) mod compression;
 mod confluent;
 mod decompress;
 #[cfg(feature = "json")]
+mod field_path;
+#[cfg(feature = "json")]
 mod json;
 #[cfg(feature = "lz4")]
 mod lz4;

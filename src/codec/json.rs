@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_path_to_error::{Path, Track};
 
 use super::charset::text_of;
 use super::compression::plain_body;
+use super::field_path::find_field;
 use super::schema_id::SPRING_BATCH;
 use super::size::{MAX_BYTES, check_size};
 use super::{Codec, Json, json_error};
@@ -107,20 +107,12 @@ pub(crate) fn refuse_spring_batch(message: &Message) -> Result<(), BoxError> {
     }
 }
 
-/// Decodes again to find the field of an error. Valid bodies do not pay for it.
-fn find_field<T: DeserializeOwned>(json: &[u8]) -> Option<Path> {
-    let mut track = Track::new();
-    let mut json = serde_json::Deserializer::from_slice(json);
-    let failed = T::deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track)).is_err();
-    if failed { Some(track.path()) } else { None }
-}
-
 #[cold]
 fn explain(
     message: &Message,
     json: &[u8],
     error: serde_json::Error,
-    find_field: fn(&[u8]) -> Option<Path>,
+    find_field: fn(&[u8]) -> Option<String>,
 ) -> BoxError {
     if message.is_tombstone() {
         return "the record is a tombstone (it has no value); change the handler to take an `Option`".into();
@@ -138,8 +130,8 @@ fn explain(
         )
         .into();
     }
-    match find_field(json).map(|path| path.to_string()).unwrap_or_default().as_str() {
-        "" | "." | "?" => format!("invalid JSON: {error}").into(),
-        path => format!("invalid JSON at `{path:.200}`: {error}").into(),
+    match find_field(json) {
+        None => format!("invalid JSON: {error}").into(),
+        Some(path) => format!("invalid JSON at `{path}`: {error}").into(),
     }
 }

@@ -1,5 +1,7 @@
 //! The errors for payloads that cannot be decoded have no value of the payload.
 
+use std::collections::HashMap;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
@@ -73,6 +75,42 @@ async fn no_kind_of_error_has_the_value() {
     ] {
         assert!(detail.contains(&format!(": {expected} at line 1")), "{detail}");
     }
+}
+
+#[tokio::test]
+async fn the_path_has_only_names_that_the_type_declares() {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Strict {}
+
+    #[derive(Deserialize)]
+    #[allow(dead_code)]
+    enum Change {
+        Set { cents: u64 },
+    }
+
+    type Map<T> = HashMap<String, T>;
+    let nested = json!({"n": [{CARD: {"Set": {"cents": "x"}}}]});
+    for (detail, path) in [
+        (refusal::<Map<u64>>(json!({"n": {CARD: "x"}})).await, " at `n.*`: invalid type"),
+        (refusal::<HashMap<u64, u64>>(json!({"n": {CARD: "x"}})).await, " at `n.*`: invalid type"),
+        (refusal::<Strict>(json!({"n": {CARD: "x"}})).await, " at `n.*`: unknown field"),
+        (refusal::<Vec<Map<Change>>>(nested).await, " at `n[0].*.Set.cents`: invalid type"),
+        (refusal::<u64>(format!(r#"{{"{CARD}": [1,]}}"#)).await, ": "),
+    ] {
+        assert!(detail.starts_with(&format!("invalid JSON{path}")), "{detail}");
+    }
+}
+
+#[tokio::test]
+async fn an_address_as_the_key_of_a_map_is_not_logged() {
+    let (bench, logs) = (bench(0), Logs::default());
+    let _guard = log_to(logs.clone());
+    bench.queue.publish(r#"{"ada@example.com":"x"}"#);
+    let count = async |_: HashMap<String, u64>, _: Context| anyhow::Ok(());
+    let _consumer = QueueConsumer::new(bench.queue.source(), count).start().unwrap();
+    bench.clock.until_idle().await;
+    assert_eq!((logs.count("expected u64"), logs.count("ada@")), (1, 0), "{}", logs.text());
 }
 
 #[tokio::test]

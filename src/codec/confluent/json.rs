@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use boon::{Compiler, Draft, ErrorKind, SchemaIndex, Schemas, SchemeUrlLoader, ValidationError};
+use boon::{
+    Compiler, Draft, ErrorKind, InstanceToken, SchemaIndex, Schemas, SchemeUrlLoader, ValidationError,
+};
 use reqwest::Url;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,6 +15,7 @@ use super::client::Client;
 use super::frame::{self, Frame};
 use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered, Schema};
+use crate::codec::field_path::find_field;
 use crate::codec::json::decode as decode_json;
 use crate::codec::optional::tombstone;
 use crate::codec::{Codec, json_error};
@@ -88,9 +91,11 @@ impl ConfluentJson {
         }
         let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
         if let Err(error) = schema.schemas.validate(&payload, schema.root) {
-            return Err(
-                format!("the payload does not match schema {id}: {}", violations(&error).join("; ")).into()
-            );
+            return Err(format!(
+                "the payload does not match schema {id}: {}",
+                violations(&error, &[]).join("; ")
+            )
+            .into());
         }
         let mut body = frame::start(*id);
         body.extend(json);
@@ -111,31 +116,39 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentJson {
     }
 }
 
-/// Describes the innermost causes of an error. boon's own text is used only where it quotes no value.
-fn violations(error: &ValidationError<'_, '_>) -> Vec<String> {
+/// Describes the innermost causes of an error. boon's own text is used only where it quotes nothing from the payload.
+///
+/// `outer` has the places in the schema that lead to the error.
+fn violations(error: &ValidationError<'_, '_>, outer: &[&str]) -> Vec<String> {
+    let places = [outer, &[error.schema_url]].concat();
     if !error.causes.is_empty() {
-        return error.causes.iter().flat_map(violations).collect();
+        return error.causes.iter().flat_map(|cause| violations(cause, &places)).collect();
     }
     let rule = match (&error.kind, error.kind.keyword_path()) {
-        (ErrorKind::Type { .. } | ErrorKind::Required { .. } | ErrorKind::AdditionalProperties { .. }, _) => {
-            error.kind.to_string()
-        }
+        (ErrorKind::Type { .. } | ErrorKind::Required { .. }, _) => error.kind.to_string(),
         (_, Some(keyword)) => format!("the value violates `{keyword}`"),
         (_, None) => "the schema allows no such value".to_owned(),
     };
-    vec![format!("at '{}': {rule}", error.instance_location)]
+    let is_declared = |name: &str| {
+        places
+            .iter()
+            .flat_map(|place| place.split("/properties/").skip(1))
+            .any(|rest| rest.split('/').next() == Some(name))
+    };
+    let location = String::from_iter(error.instance_location.tokens.iter().map(|token| match token {
+        InstanceToken::Item(index) => format!("/{index}"),
+        InstanceToken::Prop(name) if is_declared(name) => format!("/{name}"),
+        InstanceToken::Prop(_) => "/*".to_owned(),
+    }));
+    vec![format!("at '{location}': {rule}")]
 }
 
 fn read<T: DeserializeOwned>(frame: &Frame<'_>) -> Result<T, BoxError> {
     serde_json::from_slice(frame.payload()).map_err(|error| {
-        // Reads again to find the field. Valid bodies do not pay for it.
-        let mut json = serde_json::Deserializer::from_slice(frame.payload());
-        let tracked = serde_path_to_error::deserialize::<_, T>(&mut json).err();
-        let path = tracked.map(|tracked| tracked.path().to_string()).unwrap_or_default();
         let (id, error) = (frame.id, json_error(&error));
-        match path.as_str() {
-            "" | "." | "?" => format!("invalid JSON for schema {id}: {error}").into(),
-            path => format!("invalid JSON for schema {id}: {path:.200}: {error}").into(),
+        match find_field::<T>(frame.payload()) {
+            None => format!("invalid JSON for schema {id}: {error}").into(),
+            Some(path) => format!("invalid JSON for schema {id}: {path}: {error}").into(),
         }
     })
 }

@@ -249,7 +249,7 @@ async fn a_payload_that_does_not_fit_is_not_published() {
     let codec = server.avro().with_latest_schema("orders-value").await.unwrap();
     for (payload, text) in [
         (json!({ "item": "lamp" }), "at `count`: this field is missing from the payload"),
-        (json!({ "item": "lamp", "count": 1, "size": 1 }), "at `size`: this field is not in the schema"),
+        (json!({ "item": "lamp", "count": 1, "size": 1 }), "at `*`: this field is not in the schema"),
         (json!({ "item": "lamp", "count": u64::MAX }), "at `count`: the number does not fit the type `long`"),
         (
             json!({ "item": "lamp", "count": 1, "note": 1 }),

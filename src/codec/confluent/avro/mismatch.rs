@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::value::Origin;
 use crate::codec::redacted::without_value;
 
 #[derive(Debug)]
@@ -27,6 +28,11 @@ impl Mismatch {
     pub(super) fn in_field(mut self, name: &str) -> Self {
         self.path.push(name.to_owned());
         self
+    }
+
+    /// Like [`in_field`](Self::in_field), but leaves out the key of a map, which is part of the payload.
+    pub(super) fn in_entry(self, key: &str, origin: Origin) -> Self {
+        self.in_field(if origin == Origin::Struct { key } else { "*" })
     }
 
     pub(super) fn with_advice(self, advice: &str) -> Self {

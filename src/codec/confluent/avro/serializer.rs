@@ -191,9 +191,9 @@ impl Entries {
     fn insert<T: Serialize + ?Sized>(&mut self, key: String, value: &T) -> Result<()> {
         if self.entries.contains_key(&key) {
             return Err(Mismatch::new("the payload has this field twice; rename one of the two fields")
-                .in_field(&key));
+                .in_entry(&key, self.origin));
         }
-        let value = to_value(value).map_err(|mismatch| mismatch.in_field(&key))?;
+        let value = to_value(value).map_err(|mismatch| mismatch.in_entry(&key, self.origin))?;
         self.entries.insert(key, value);
         Ok(())
     }

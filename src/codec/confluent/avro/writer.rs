@@ -54,7 +54,9 @@ impl Writer<'_> {
             (Kind::Map(of), Value::Map(entries, _)) => {
                 write_block(present(entries).collect(), out, |(key, value), out| {
                     write_sized(key.as_bytes(), out);
-                    inner.value(&self.types[*of], value, out).map_err(|mismatch| mismatch.in_field(key))
+                    inner
+                        .value(&self.types[*of], value, out)
+                        .map_err(|mismatch| mismatch.in_entry(key, Origin::Map))
                 })
             }
             (_, value) => self.scalar(of, value, out).ok_or_else(|| {
@@ -160,7 +162,7 @@ impl Writer<'_> {
         {
             let text =
                 "this field is not in the schema; add it to the schema, or use `#[serde(skip_serializing)]`";
-            return Err(Mismatch::new(text).in_field(extra));
+            return Err(Mismatch::new(text).in_entry(extra, origin));
         }
         fields.iter().try_for_each(|field| {
             self.field(field, entries.get(&field.name), origin, out)
