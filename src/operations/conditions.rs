@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -13,7 +14,7 @@ use crate::handler::routes::cut_kind;
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
 
-/// A message must meet each condition that is set, with any of its values.
+/// A message must meet each condition that is set, with any of its values. An empty text is in no message.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Conditions {
     /// An empty set selects nothing.
@@ -25,7 +26,25 @@ pub(super) struct Conditions {
     pub(super) headers: Vec<(String, Option<String>)>,
     pub(super) texts: Vec<String>,
     pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
+    /// True if the program has passed an empty list for a condition.
+    pub(super) has_empty_list: bool,
 }
+
+/// The type argument of a selection after a filter for one value, such as `id` or `cause`.
+///
+/// Each such call changes the type, so that a loop over a list of values does not compile. With an empty list, that loop would
+/// set no filter, and a purge would delete far more than was meant. Pass the list to `ids` or `any_of` instead.
+///
+/// ```compile_fail,E0308
+/// # fn select(broker: &windlass::Broker, ids: Vec<String>) {
+/// let mut letters = windlass::dead_letters::DeadLetters::new(broker, "orders").cause("panic");
+/// for id in ids {
+///     letters = letters.id(id);
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Narrowed<F>(PhantomData<F>);
 
 impl Conditions {
     pub(super) fn add_ids(&mut self, ids: impl IntoIterator<Item: Into<String>>) {
@@ -38,10 +57,11 @@ impl Conditions {
         letter: Option<&DeadLetter>,
         error: Option<&str>,
     ) -> bool {
-        self.ids.as_ref().is_none_or(|ids| ids.contains(message.id()))
+        !self.has_empty_list
+            && self.ids.as_ref().is_none_or(|ids| ids.contains(message.id()))
             && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(cut_kind(kind)))
             && any_or_none(&self.keys, |key| has_key(message, key))
-            && any_or_none(&self.errors, |text| error.is_some_and(|error| wording::contains(error, text)))
+            && any_or_none(&self.errors, |text| !text.is_empty() && error.is_some_and(|error| wording::contains(error, text)))
             && self.matches_headers(message)
             && self.fingerprints.as_ref().is_none_or(|known| known.contains(&fingerprint(message)))
             // The body comes last, because it may have to be decompressed.
@@ -77,8 +97,8 @@ pub(super) fn kind_of<'a>(message: &'a Message, letter: Option<&'a DeadLetter>) 
 /// Holds one decompressed body, and no lossy copy of binary data, which could be three times as large.
 fn body_contains_any(message: &Message, texts: &[String]) -> bool {
     let body = readable_body(message, MAX_BYTES).unwrap_or(Cow::Borrowed(message.body()));
-    let is_in = |part: &str| texts.iter().any(|text| part.contains(text));
-    is_in("") || body.utf8_chunks().any(|chunk| !chunk.valid().is_empty() && is_in(chunk.valid()))
+    let is_in = |part: &str| texts.iter().any(|text| !text.is_empty() && part.contains(text));
+    body.utf8_chunks().any(|chunk| is_in(chunk.valid()))
 }
 
 /// Returns a header as it is typed on a command line. `None` for lists and tables.

@@ -29,7 +29,8 @@
 //! # Selecting
 //!
 //! All commands use the same filter, and search the whole queue. A dead letter must meet each type of condition, with
-//! any of its values. A redrive also keeps the messages that name another queue or none, and those that have
+//! any of its values. Pass a list of values to [`ids`](DeadLetters::ids) or [`any_of`](DeadLetters::any_of). An empty list or
+//! an empty text selects nothing. A redrive also keeps the messages that name another queue or none, and those that have
 //! [expired](DeadLetters::include_expired).
 //!
 //! A purge or an [edit](DeadLetters::edit) needs a filter, or a call of [`all`](DeadLetters::all).
@@ -87,11 +88,13 @@ mod stock;
 
 use std::fmt;
 use std::future::pending;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::{BoxFuture, FutureExt, Shared};
 
+pub use super::conditions::Narrowed;
 pub use breakdown::{Breakdown, CauseGroup};
 pub use edit::Edit;
 pub use plan::Plan;
@@ -110,9 +113,10 @@ use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
 /// The dead letters of one queue, or those that match a filter.
-#[derive(Clone)]
+///
+/// `F` [keeps a loop](Narrowed) from building a filter that an empty list would leave out.
 #[must_use = "this only selects dead letters; call `list`, `redrive` or `purge`"]
-pub struct DeadLetters {
+pub struct DeadLetters<F = ()> {
     broker: Broker,
     queue: String,
     options: SourceOptions,
@@ -131,6 +135,7 @@ pub struct DeadLetters {
     rate: Option<u32>,
     stop: Shared<BoxFuture<'static, ()>>,
     on_progress: Arc<dyn Fn(&Summary) + Send + Sync>,
+    filters: PhantomData<fn() -> F>,
 }
 
 impl DeadLetters {
@@ -152,9 +157,12 @@ impl DeadLetters {
             rate: None,
             stop: pending().boxed().shared(),
             on_progress: Arc::new(|_| {}),
+            filters: PhantomData,
         }
     }
+}
 
+impl<F> DeadLetters<F> {
     /// Sets the options with which the queue is consumed. They decide where its dead letters are, and which group
     /// receives them after a redrive.
     pub fn options(mut self, options: SourceOptions) -> Self {
@@ -164,7 +172,7 @@ impl DeadLetters {
 
     /// Allows a [purge](Self::purge) or an [edit](Self::edit) without a filter, so that it takes every dead letter.
     ///
-    /// Without this call, both refuse to, because a filter that is built from an empty list would select everything. A
+    /// Without this call, both refuse to, so that a forgotten filter deletes nothing. A
     /// [limit](Self::limit) does not count as a filter.
     pub fn all(self) -> Self {
         Self { takes_all: true, ..self }
@@ -174,66 +182,130 @@ impl DeadLetters {
     ///
     /// The part after a colon can be left out: `retry_exhausted` also selects `retry_exhausted:4`. The code of the last
     /// attempt counts, too: `panic` selects the messages whose retries ended with a panic.
-    pub fn cause(mut self, code: impl Into<String>) -> Self {
+    pub fn cause(mut self, code: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.causes.push(code.into());
-        self
+        self.cast()
     }
 
     /// Selects dead letters of this kind, such as `order.created`. Call it again to add another kind.
     ///
     /// The kind is the one that a router has [recorded](crate::source::Cause::kind), or else the one that the publisher
     /// has [set](crate::Message::with_kind).
-    pub fn kind(mut self, kind: impl Into<String>) -> Self {
+    pub fn kind(mut self, kind: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.kinds.push(kind.into());
-        self
+        self.cast()
     }
 
     /// Selects dead letters with this [key](crate::Message::with_key). Call it again to add another key.
-    pub fn key(mut self, key: impl ToString) -> Self {
+    pub fn key(mut self, key: impl ToString) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.keys.push(key.to_string());
-        self
+        self.cast()
     }
 
-    /// Selects the message with this id. Call it again to add another id, but pass a list to [`ids`](Self::ids).
-    pub fn id(self, id: impl Into<String>) -> Self {
-        self.ids([id])
+    /// Selects the message with this id. For a list, use [`ids`](Self::ids).
+    pub fn id(self, id: impl Into<String>) -> DeadLetters<Narrowed<F>> {
+        self.ids([id]).cast()
     }
 
-    /// Selects the messages with these ids. An empty list selects none, whereas a loop over it would set no filter.
+    /// Selects the messages with these ids. An empty list selects none.
     pub fn ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
         self.filter.conditions.add_ids(ids);
         self
     }
 
+    /// Selects the dead letters that match a filter with any value of a list. An empty list selects none.
+    ///
+    /// ```
+    /// # fn select(broker: &windlass::Broker, customers: Vec<u64>) {
+    /// use windlass::dead_letters::DeadLetters;
+    ///
+    /// let selected = DeadLetters::new(broker, "orders").any_of(customers, DeadLetters::key);
+    /// # }
+    /// ```
+    pub fn any_of<V, G>(
+        mut self,
+        values: impl IntoIterator<Item = V>,
+        filter: impl Fn(Self, V) -> DeadLetters<G>,
+    ) -> Self {
+        let mut values = values.into_iter().peekable();
+        self.filter.conditions.has_empty_list |= values.peek().is_none();
+        values.fold(self, |selected, value| filter(selected, value).cast())
+    }
+
+    /// Changes only the type argument.
+    pub(super) fn cast<G>(self) -> DeadLetters<G> {
+        let Self {
+            broker,
+            queue,
+            options,
+            filter,
+            takes_all,
+            now,
+            limit,
+            sample,
+            is_newest_first,
+            includes_unknown_origin,
+            includes_expired,
+            edit,
+            rate,
+            stop,
+            on_progress,
+            filters: _,
+        } = self;
+        DeadLetters {
+            broker,
+            queue,
+            options,
+            filter,
+            takes_all,
+            now,
+            limit,
+            sample,
+            is_newest_first,
+            includes_unknown_origin,
+            includes_expired,
+            edit,
+            rate,
+            stop,
+            on_progress,
+            filters: PhantomData,
+        }
+    }
+
+    /// Returns this selection in the type for which the commands are compiled. The box keeps their futures small.
+    fn plain(&self) -> Box<DeadLetters> {
+        Box::new(self.clone().cast())
+    }
+
     /// Selects dead letters whose [last error](CauseGroup::error) contains this text. Call it again to add another text.
     ///
     /// The error of a [`CauseGroup`] works, too, with its `#` for words with digits.
-    pub fn error_contains(mut self, text: impl Into<String>) -> Self {
+    pub fn error_contains(mut self, text: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.errors.push(text.into());
-        self
+        self.cast()
     }
 
     /// Selects messages that have this header, with any value.
-    pub fn has_header(mut self, name: impl Into<String>) -> Self {
+    pub fn has_header(mut self, name: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.headers.push((name.into(), None));
-        self
+        self.cast()
     }
 
     /// Selects messages whose header has this value. Numbers and booleans are compared as text.
     ///
     /// Call it again to add another value, or to require another header as well.
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.headers.push((name.into(), Some(value.into())));
-        self
+        self.cast()
     }
 
     /// Selects messages whose body contains this text. Call it again to add another text.
     ///
     /// A [compressed](crate::codec#compression) body is searched in its plain form. If it cannot be decompressed, it is
     /// searched as it was sent.
-    pub fn body_contains(mut self, text: impl Into<String>) -> Self {
+    pub fn body_contains(mut self, text: impl Into<String>) -> DeadLetters<Narrowed<F>> {
         self.filter.conditions.texts.push(text.into());
-        self
+        self.cast()
     }
 
     /// Selects one [`CauseGroup`], and replaces the conditions that waiting messages have, too.
@@ -324,12 +396,7 @@ impl DeadLetters {
     ///
     /// `NotFound` if the dead-letter queue does not exist.
     pub async fn count(&self) -> Result<u64> {
-        self.count_boxed().await
-    }
-
-    #[inline(never)]
-    fn count_boxed(&self) -> Precompiled<'_, Result<u64>> {
-        Box::pin(async move { Ok(self.count_in(&self.find().await?).await?.known) })
+        self.plain().count_boxed().await
     }
 
     /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
@@ -348,7 +415,7 @@ impl DeadLetters {
     /// letters of a topic can only be listed and deleted. `Invalid` for an [edit](Self::edit) without a filter or
     /// [`all`](Self::all).
     pub async fn redrive(&self) -> Result<Summary> {
-        self.run(Action::Redrive, 0).await
+        self.plain().run(Action::Redrive, 0).await
     }
 
     /// Deletes the selected dead letters. With [`all`](Self::all), this includes all messages in `<queue>.dlq`.
@@ -358,7 +425,14 @@ impl DeadLetters {
     /// `Invalid` without a filter or [`all`](Self::all). Otherwise, the first error of the broker. `Stale` if the connection
     /// was lost. Call this again to continue.
     pub async fn purge(&self) -> Result<Summary> {
-        self.run(Action::Delete, 0).await
+        self.plain().run(Action::Delete, 0).await
+    }
+}
+
+impl DeadLetters {
+    #[inline(never)]
+    fn count_boxed(&self) -> Precompiled<'_, Result<u64>> {
+        Box::pin(async move { Ok(self.count_in(&self.find().await?).await?.known) })
     }
 
     /// Refuses to delete or overwrite all dead letters, unless the program has asked for that.
@@ -408,7 +482,30 @@ impl DeadLetters {
     }
 }
 
-impl fmt::Debug for DeadLetters {
+impl<F> Clone for DeadLetters<F> {
+    fn clone(&self) -> Self {
+        DeadLetters {
+            broker: self.broker.clone(),
+            queue: self.queue.clone(),
+            options: self.options.clone(),
+            filter: self.filter.clone(),
+            takes_all: self.takes_all,
+            now: self.now,
+            limit: self.limit,
+            sample: self.sample,
+            is_newest_first: self.is_newest_first,
+            includes_unknown_origin: self.includes_unknown_origin,
+            includes_expired: self.includes_expired,
+            edit: self.edit.clone(),
+            rate: self.rate,
+            stop: self.stop.clone(),
+            on_progress: Arc::clone(&self.on_progress),
+            filters: PhantomData,
+        }
+    }
+}
+
+impl<F> fmt::Debug for DeadLetters<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DeadLetters")
             .field("queue", &self.queue)

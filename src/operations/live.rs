@@ -29,9 +29,11 @@ mod whole_queue;
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::time::SystemTime;
 
+pub use super::conditions::Narrowed;
 #[doc(hidden)]
 pub use super::scope::Scope;
 pub use plan::Plan;
@@ -47,9 +49,10 @@ use crate::source::SourceOptions;
 ///
 /// A message must meet each type of condition, with any of its values, as for
 /// [`DeadLetters`](crate::dead_letters::DeadLetters).
-#[derive(Clone)]
+///
+/// `F` [keeps a loop](Narrowed) from building a filter that an empty list would leave out.
 #[must_use = "this only selects messages; call `list`, `plan_run_now` or `plan_delete`"]
-pub struct WaitingMessages {
+pub struct WaitingMessages<F = ()> {
     broker: Broker,
     queue: String,
     options: SourceOptions,
@@ -60,6 +63,7 @@ pub struct WaitingMessages {
     /// True if a deletion needs no filter.
     takes_all: bool,
     limit: usize,
+    filters: PhantomData<fn() -> F>,
 }
 
 /// A message that waits in its queue.
@@ -94,9 +98,12 @@ impl WaitingMessages {
             place: None,
             takes_all: false,
             limit: usize::MAX,
+            filters: PhantomData,
         }
     }
+}
 
+impl<F> WaitingMessages<F> {
     /// Sets the options with which the queue is consumed, such as its group.
     pub fn options(self, options: SourceOptions) -> Self {
         Self { options, ..self }
@@ -104,7 +111,7 @@ impl WaitingMessages {
 
     /// Allows [`plan_delete`](Self::plan_delete) without a filter, so that it takes every message.
     ///
-    /// Without this call, it refuses to, because a filter that is built from an empty list would delete everything. A
+    /// Without this call, it refuses to, so that a forgotten filter deletes nothing. A
     /// [limit](Self::limit), [`ready`](Self::ready) and [`delayed`](Self::delayed) do not count as filters.
     pub fn all(self) -> Self {
         Self { takes_all: true, ..self }
@@ -127,55 +134,99 @@ impl WaitingMessages {
         Self { parts: &[Part::InFlight], ..self }
     }
 
-    /// Selects the message with this id. Call it again to add another id, but pass a list to [`ids`](Self::ids).
+    /// Selects the message with this id. For a list, use [`ids`](Self::ids).
     ///
     /// On NATS, an id also selects a message that was delivered and not acked, such as a
     /// [poison message](crate::guide::reference::poison_messages).
-    pub fn id(self, id: impl Into<String>) -> Self {
-        self.ids([id])
+    pub fn id(self, id: impl Into<String>) -> WaitingMessages<Narrowed<F>> {
+        self.ids([id]).cast()
     }
 
-    /// Selects the messages with these ids. An empty list selects none, whereas a loop over it would set no filter.
+    /// Selects the messages with these ids. An empty list selects none.
     pub fn ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
         self.conditions.add_ids(ids);
         self
     }
 
+    /// Selects the messages that match a filter with any value of a list. An empty list selects none.
+    ///
+    /// ```
+    /// # fn select(broker: &windlass::Broker, customers: Vec<u64>) {
+    /// use windlass::live::WaitingMessages;
+    ///
+    /// let selected = WaitingMessages::new(broker, "orders").any_of(customers, WaitingMessages::key);
+    /// # }
+    /// ```
+    pub fn any_of<V, G>(
+        mut self,
+        values: impl IntoIterator<Item = V>,
+        filter: impl Fn(Self, V) -> WaitingMessages<G>,
+    ) -> Self {
+        let mut values = values.into_iter().peekable();
+        self.conditions.has_empty_list |= values.peek().is_none();
+        values.fold(self, |selected, value| filter(selected, value).cast())
+    }
+
+    /// Changes only the type argument.
+    pub(super) fn cast<G>(self) -> WaitingMessages<G> {
+        let Self { broker, queue, options, parts, conditions, place, takes_all, limit, filters: _ } = self;
+        WaitingMessages {
+            broker,
+            queue,
+            options,
+            parts,
+            conditions,
+            place,
+            takes_all,
+            limit,
+            filters: PhantomData,
+        }
+    }
+
+    /// Returns this selection in the type for which the commands are compiled. The box keeps their futures small.
+    fn plain(&self) -> Box<WaitingMessages> {
+        Box::new(self.clone().cast())
+    }
+
     /// Selects messages of this [kind](Message::with_kind). Call it again to add another kind.
-    pub fn kind(mut self, kind: impl Into<String>) -> Self {
+    pub fn kind(mut self, kind: impl Into<String>) -> WaitingMessages<Narrowed<F>> {
         self.conditions.kinds.push(kind.into());
-        self
+        self.cast()
     }
 
     /// Selects messages with this [key](Message::with_key), such as one of the
     /// [busiest keys](crate::overview::QueueStatus::busiest_keys). Call it again to add another key.
-    pub fn key(mut self, key: impl ToString) -> Self {
+    pub fn key(mut self, key: impl ToString) -> WaitingMessages<Narrowed<F>> {
         self.conditions.keys.push(key.to_string());
-        self
+        self.cast()
     }
 
     /// Selects messages whose [last error](WaitingMessage::last_error) contains this text. Call it again to add another text.
-    pub fn error_contains(mut self, text: impl Into<String>) -> Self {
+    pub fn error_contains(mut self, text: impl Into<String>) -> WaitingMessages<Narrowed<F>> {
         self.conditions.errors.push(text.into());
-        self
+        self.cast()
     }
 
     /// Selects messages that have this header, with any value.
-    pub fn has_header(mut self, name: impl Into<String>) -> Self {
+    pub fn has_header(mut self, name: impl Into<String>) -> WaitingMessages<Narrowed<F>> {
         self.conditions.headers.push((name.into(), None));
-        self
+        self.cast()
     }
 
     /// Selects messages whose header has this value. Call it again to add another value, or to require another header.
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+    pub fn header(
+        mut self,
+        name: impl Into<String>,
+        value: impl Into<String>,
+    ) -> WaitingMessages<Narrowed<F>> {
         self.conditions.headers.push((name.into(), Some(value.into())));
-        self
+        self.cast()
     }
 
     /// Selects messages whose body contains this text, also if it is compressed. Call it again to add another text.
-    pub fn body_contains(mut self, text: impl Into<String>) -> Self {
+    pub fn body_contains(mut self, text: impl Into<String>) -> WaitingMessages<Narrowed<F>> {
         self.conditions.texts.push(text.into());
-        self
+        self.cast()
     }
 
     /// Sets how many messages are listed or changed. Default: all.
@@ -194,7 +245,7 @@ impl WaitingMessages {
             all.push(waiting);
             ControlFlow::Continue(())
         };
-        self.search(&mut keep).await?;
+        self.plain().search(&mut keep).await?;
         Ok(all)
     }
 
@@ -204,9 +255,20 @@ impl WaitingMessages {
     ///
     /// `NotFound` if the queue does not exist. `Unsupported` on RabbitMQ and SQS, which show a message only by delivering it.
     pub async fn scan(&self, mut visit: impl FnMut(WaitingMessage) -> ControlFlow<()> + Send) -> Result<()> {
-        self.search(&mut |waiting, _| visit(waiting)).await
+        self.plain().search(&mut |waiting, _| visit(waiting)).await
     }
 
+    /// Returns warnings to show with a list, such as that the broker counts retries which it cannot list.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn caveats(&self) -> Result<Vec<String>> {
+        Ok(Vec::from_iter(self.plain().hidden_retries_caveat().await?))
+    }
+}
+
+impl WaitingMessages {
     #[inline(never)]
     fn search<'a>(
         &'a self,
@@ -258,15 +320,6 @@ impl WaitingMessages {
         })
     }
 
-    /// Returns warnings to show with a list, such as that the broker counts retries which it cannot list.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound` if the queue does not exist.
-    pub async fn caveats(&self) -> Result<Vec<String>> {
-        Ok(Vec::from_iter(self.hidden_retries_caveat().await?))
-    }
-
     async fn hidden_retries_caveat(&self) -> Result<Option<String>> {
         if self.broker.live_facts().retries != RetryPlace::InFlight || !self.parts.contains(&Part::Delayed) {
             return Ok(None);
@@ -302,7 +355,23 @@ fn place_of(message: &Message, key: &Key) -> u64 {
     hasher.finish()
 }
 
-impl fmt::Debug for WaitingMessages {
+impl<F> Clone for WaitingMessages<F> {
+    fn clone(&self) -> Self {
+        WaitingMessages {
+            broker: self.broker.clone(),
+            queue: self.queue.clone(),
+            options: self.options.clone(),
+            parts: self.parts,
+            conditions: self.conditions.clone(),
+            place: self.place,
+            takes_all: self.takes_all,
+            limit: self.limit,
+            filters: PhantomData,
+        }
+    }
+}
+
+impl<F> fmt::Debug for WaitingMessages<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WaitingMessages")
             .field("queue", &self.queue)

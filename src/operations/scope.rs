@@ -49,7 +49,7 @@ pub(super) fn any_of(label: &str, values: impl IntoIterator<Item: AsRef<str>>) -
 
 impl Conditions {
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
-        let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _ } = self;
+        let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _, has_empty_list } = self;
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
         for (name, value) in headers {
             let header = value.as_ref().map_or_else(|| name.clone(), |value| format!("{name}={value}"));
@@ -61,22 +61,18 @@ impl Conditions {
             any_of("key", keys),
             any_of("error contains", errors),
             any_of("body contains", texts),
+            has_empty_list.then(|| "an empty list".to_owned()),
         ];
         others.into_iter().chain(by_name.into_values().map(|values| any_of("header", values))).flatten()
     }
 
-    /// Returns true if these conditions name some messages. An empty text does not, because each text contains it.
+    /// Returns true if these conditions name some messages.
     pub(super) fn narrows(&self) -> bool {
-        let Self { ids, kinds, keys, errors, headers, texts, fingerprints } = self;
-        let is_search = |texts: &[String]| !texts.is_empty() && !texts.contains(&String::new());
-        !(ids.is_none() && kinds.is_empty() && keys.is_empty() && headers.is_empty())
-            || is_search(errors)
-            || is_search(texts)
-            || fingerprints.is_some()
+        *self != Self::default()
     }
 }
 
-/// Returns `Invalid` unless the program has said which messages it means. A filter that it builds from an empty list is none.
+/// Returns `Invalid` unless the program has said which messages it means.
 pub(super) fn require_choice(has_chosen: bool, operation: &'static str, queue: &str) -> Result<()> {
     if has_chosen {
         return Ok(());

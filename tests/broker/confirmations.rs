@@ -42,14 +42,11 @@ async fn with_dead_letters(count: usize) -> (MemoryBroker, MemoryQueue) {
 }
 
 #[tokio::test]
-async fn an_empty_list_of_ids_deletes_no_waiting_message() {
+async fn no_waiting_message_is_deleted_without_a_filter() {
     let (broker, orders) = shop("postgres");
     publish(&orders, 10);
-    let ids: [&str; 0] = [];
-    let none = ids.into_iter().fold(WaitingMessages::new(&broker, "orders"), WaitingMessages::id);
-    for messages in
-        [none.clone(), none.clone().ready(), none.clone().limit(5), none.clone().body_contains("")]
-    {
+    let none = WaitingMessages::new(&broker, "orders");
+    for messages in [none.clone(), none.clone().ready(), none.clone().limit(5)] {
         let error = messages.plan_delete().await.unwrap_err();
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("call `all`"), "{error}");
     }
@@ -57,16 +54,12 @@ async fn an_empty_list_of_ids_deletes_no_waiting_message() {
 }
 
 #[tokio::test]
-async fn an_empty_list_of_ids_neither_deletes_nor_overwrites_a_dead_letter() {
+async fn no_dead_letter_is_deleted_or_overwritten_without_a_filter() {
     let (memory, orders) = with_dead_letters(10).await;
-    let ids: [&str; 0] = [];
-    let none = ids.into_iter().fold(DeadLetters::new(&memory.broker(), "orders"), DeadLetters::id);
-    for letters in [
-        none.clone(),
-        none.clone().newest_first().limit(5),
-        none.clone().error_contains(""),
-        none.clone().older_than(Duration::ZERO),
-    ] {
+    let none = DeadLetters::new(&memory.broker(), "orders");
+    for letters in
+        [none.clone(), none.clone().newest_first().limit(5), none.clone().older_than(Duration::ZERO)]
+    {
         let edit = letters.clone().edit(Edit::default().with_body("[]"));
         let errors = [
             letters.purge().await.unwrap_err(),
@@ -78,6 +71,36 @@ async fn an_empty_list_of_ids_neither_deletes_nor_overwrites_a_dead_letter() {
     }
     assert_eq!(orders.dead_letters().len(), 10);
     assert_eq!(none.all().purge().await.unwrap().done, 10);
+}
+
+/// A loop over such a list does not compile: see `filter_in_a_loop.rs` among the diagnostics.
+#[tokio::test]
+async fn an_empty_list_or_text_beside_another_filter_selects_nothing() {
+    let (memory, orders) = with_dead_letters(10).await;
+    let letters = || DeadLetters::new(&memory.broker(), "orders").cause("terminal");
+    let purged = [
+        letters().any_of([""; 0], DeadLetters::id).purge().await,
+        letters().any_of([0; 0], DeadLetters::key).purge().await,
+        letters().any_of([""; 0], DeadLetters::cause).purge().await,
+        letters().error_contains("").purge().await,
+        letters().body_contains("").purge().await,
+    ];
+    assert_eq!((purged.map(|summary| summary.unwrap().done), orders.dead_letters().len()), ([0; 5], 10));
+
+    publish(&orders, 10);
+    let waiting = || WaitingMessages::new(&memory.broker(), "orders").body_contains("{}");
+    let plans = [
+        waiting().any_of([""; 0], WaitingMessages::kind).plan_delete().await,
+        waiting().any_of([""; 0], |messages, tenant| messages.header("tenant", tenant)).plan_delete().await,
+        waiting().error_contains("").plan_delete().await,
+    ];
+    for plan in plans {
+        assert_eq!(plan.unwrap().run().await.unwrap(), 0);
+    }
+    assert_eq!(
+        waiting().any_of(["3", "4"], WaitingMessages::id).plan_delete().await.unwrap().run().await.unwrap(),
+        2
+    );
 }
 
 #[tokio::test]

@@ -59,8 +59,8 @@ async fn a_message_that_names_no_queue_is_left_behind_until_its_id_is_selected()
     let letters = DeadLetters::new(&broker, "orders").options(options);
     for (letters, expected) in [
         (letters.clone(), (0, 2, 1)),
-        (letters.clone().cause("panic"), (0, 2, 0)),
-        (letters.id("m-1"), (1, 1, 0)),
+        (letters.clone().any_of(["panic"], DeadLetters::cause), (0, 2, 0)),
+        (letters.ids(["m-1"]), (1, 1, 0)),
     ] {
         let planned = letters.plan_redrive().await.unwrap().breakdown().summary;
         for summary in [planned, letters.redrive().await.unwrap()] {

@@ -74,10 +74,10 @@ async fn each_filter_selects_its_dead_letters() {
     for (letters, expected) in [
         (letters(), vec!["a1", "b1", "a2"]),
         (letters().limit(2), vec!["a1", "b1"]),
-        (letters().cause("a"), vec!["a1", "a2"]),
-        (letters().cause("a:a1").cause("a:a").cause("b"), vec!["a1", "b1"]),
-        (letters().cause("a").id("b1"), vec![]),
-        (letters().id("b1").id("a2"), vec!["b1", "a2"]),
+        (letters().any_of(["a"], DeadLetters::cause), vec!["a1", "a2"]),
+        (letters().any_of(["a:a1", "a:a", "b"], DeadLetters::cause), vec!["a1", "b1"]),
+        (letters().any_of(["a"], DeadLetters::cause).ids(["b1"]), vec![]),
+        (letters().ids(["b1"]).ids(["a2"]), vec!["b1", "a2"]),
         (letters().older_than(60 * SECOND), vec!["a1", "b1"]),
         (letters().newer_than(60 * SECOND), vec!["a2"]),
     ] {

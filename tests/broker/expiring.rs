@@ -133,7 +133,7 @@ async fn a_redrive_counts_expired_dead_letters_and_sends_them_only_on_request() 
 
     for (letters, counts, id, deadline) in [
         (letters.clone(), (1, 2, 0), "fresh", Some(deadline)),
-        (letters.clone().cause("expired"), (1, 0, 1), "early", None),
+        (letters.clone().any_of(["expired"], DeadLetters::cause), (1, 0, 1), "early", None),
         (letters.clone().include_expired(), (1, 0, 0), "late", None),
     ] {
         let summary = letters.redrive().await.unwrap();

@@ -14,6 +14,11 @@ use crate::support::{receive, short_retries};
 
 type Select = fn(DeadLetters) -> DeadLetters;
 
+/// Gives any selection the same type, for a table of cases.
+fn plain<F>(letters: DeadLetters<F>) -> DeadLetters {
+    DeadLetters::new(&MemoryBroker::new().broker(), "").any_of([letters], |_, letters| letters)
+}
+
 fn letter(id: impl Into<String>, cause: &str, error: &str) -> Message {
     let record =
         [("windlass-cause", cause), ("windlass-cause-detail", error), ("windlass-origin-queue", "orders")];
@@ -43,18 +48,18 @@ async fn each_filter_selects_the_same_for_a_list_a_plan_a_redrive_and_a_purge() 
         letter("d", "panic", "").with_header("tenant", "acme").with_header("shard", 4_i32),
     ];
     let cases: [(Select, &str); 13] = [
-        (|all| all.cause("panic"), "a d"),
-        (|all| all.cause("pan"), ""),
-        (|all| all.cause("timeout"), "b"),
-        (|all| all.error_contains("panic"), "a c"),
-        (|all| all.error_contains("index # is").error_contains("500ms"), "a b"),
-        (|all| all.has_header("shard"), "b d"),
-        (|all| all.header("tenant", "acm"), ""),
-        (|all| all.header("tenant", "acme").header("tenant", "globex"), "a b d"),
-        (|all| all.header("tenant", "acme").header("shard", "4"), "d"),
-        (|all| all.body_contains("lamp"), "c"),
-        (|all| all.body_contains("lamp").cause("panic"), ""),
-        (|all| all.cause("retry_exhausted").limit(1), "a"),
+        (|all| plain(all.cause("panic")), "a d"),
+        (|all| plain(all.cause("pan")), ""),
+        (|all| plain(all.cause("timeout")), "b"),
+        (|all| plain(all.error_contains("panic")), "a c"),
+        (|all| plain(all.error_contains("index # is").error_contains("500ms")), "a b"),
+        (|all| plain(all.has_header("shard")), "b d"),
+        (|all| plain(all.header("tenant", "acm")), ""),
+        (|all| plain(all.header("tenant", "acme").header("tenant", "globex")), "a b d"),
+        (|all| plain(all.header("tenant", "acme").header("shard", "4")), "d"),
+        (|all| plain(all.body_contains("lamp")), "c"),
+        (|all| plain(all.body_contains("lamp").cause("panic")), ""),
+        (|all| plain(all.cause("retry_exhausted").limit(1)), "a"),
         (|all| all.limit(0), ""),
     ];
     for (select, expected) in cases {
@@ -254,7 +259,7 @@ async fn the_recorded_kind_comes_before_the_published_one_and_splits_no_group() 
         letter("f", "panic", "").with_header("windlass-cause-kind", &*long),
     ]);
     for (kinds, expected) in [(&["paid"][..], "a b"), (&["old", "pai"], ""), (&["created", &long], "c e f")] {
-        let letters = kinds.iter().copied().fold(all.clone(), DeadLetters::kind);
+        let letters = all.clone().any_of(kinds.iter().copied(), DeadLetters::kind);
         assert_eq!(ids(&letters.list().await.unwrap()), expected);
     }
     let groups = Vec::from_iter(

@@ -101,7 +101,7 @@ async fn an_operator_lists_ready_delayed_and_unsettled_messages() {
         (all.clone().ready(), &["waiting"][..]),
         (all.clone().delayed(), &["failing"]),
         (all.clone().in_flight(), &["running"]),
-        (all.clone().key("a"), &["waiting", "failing"]),
+        (all.clone().any_of(["a"], WaitingMessages::key), &["waiting", "failing"]),
     ] {
         let listed = messages.list().await.unwrap();
         assert_eq!(Vec::from_iter(listed.iter().map(|waiting| waiting.message.id())), expected);

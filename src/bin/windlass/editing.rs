@@ -45,7 +45,7 @@ pub(crate) async fn run(
         }
     };
     let (letters, Changes { set_body, file, set_header, remove_header }) =
-        (letters.id(message.id()).limit(1), changes);
+        (letters.ids([message.id()]).limit(1), changes);
     let has_changes =
         set_body.is_some() || file.is_some() || !set_header.is_empty() || !remove_header.is_empty();
     let draft = if has_changes { None } else { Some(Draft::edit(&message).await?) };

@@ -99,7 +99,7 @@ pub(crate) async fn run(
 fn select(broker: &Broker, options: &SourceOptions, selection: &Selection) -> DeadLetters {
     let Selection { queue, causes, filter, older_than, newer_than, newest_first } = selection;
     let mut letters = filtered!(DeadLetters::new(broker, queue).options(options.clone()), filter);
-    letters = causes.iter().fold(letters, DeadLetters::cause);
+    letters = if causes.is_empty() { letters } else { letters.any_of(causes, DeadLetters::cause) };
     letters = if *newest_first { letters.newest_first() } else { letters };
     letters = older_than.iter().copied().fold(letters, DeadLetters::older_than);
     letters = newer_than.iter().copied().fold(letters, DeadLetters::newer_than);

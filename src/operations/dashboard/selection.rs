@@ -243,6 +243,7 @@ impl Selection {
             headers,
             texts: list(&self.text),
             fingerprints: self.letter.map(|fingerprint| Arc::new([fingerprint].into())),
+            has_empty_list: false,
         }
     }
 
@@ -252,7 +253,8 @@ impl Selection {
 
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
-        let letters = names(&self.cause).into_iter().fold(letters, DeadLetters::cause);
+        let letters =
+            names(&self.cause).into_iter().fold(letters, |letters, code| letters.cause(code).cast());
         let letters = if self.include_expired { letters.include_expired() } else { letters };
         match (age(&self.older_than).transpose(), age(&self.newer_than).transpose()) {
             (Ok(older), Ok(newer)) => letters

@@ -39,7 +39,7 @@ pub struct Plan {
     scope: Scope,
 }
 
-impl DeadLetters {
+impl<F> DeadLetters<F> {
     /// Finds the dead letters that [`redrive`](Self::redrive) would take.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl DeadLetters {
     /// The errors of [`scan`](Self::scan). `Invalid` if the [edit](Self::edit) would replace JSON with something else,
     /// or has neither a filter nor [`all`](Self::all).
     pub async fn plan_redrive(&self) -> Result<Plan> {
-        self.plan(Action::Redrive).await
+        self.plain().plan(Action::Redrive).await
     }
 
     /// Finds the dead letters that [`purge`](Self::purge) would take.
@@ -56,9 +56,11 @@ impl DeadLetters {
     ///
     /// The errors of [`scan`](Self::scan). `Invalid` without a filter or [`all`](Self::all).
     pub async fn plan_purge(&self) -> Result<Plan> {
-        self.plan(Action::Delete).await
+        self.plain().plan(Action::Delete).await
     }
+}
 
+impl DeadLetters {
     #[inline(never)]
     pub(crate) fn plan(&self, action: Action) -> Precompiled<'_, Result<Plan>> {
         Box::pin(async move {

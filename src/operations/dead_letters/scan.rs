@@ -26,7 +26,7 @@ const NEW_IN_A_ROW: u32 = 100;
 /// The size of the dead letters at which a sample is full.
 const SAMPLE_BYTES: usize = 64 << 20;
 
-impl DeadLetters {
+impl<F> DeadLetters<F> {
     /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`](crate::source::DeadLetter::of)
     /// returns the reason of each.
     ///
@@ -36,9 +36,32 @@ impl DeadLetters {
     ///
     /// The errors of [`Broker::browse`](crate::Broker::browse).
     pub async fn list(&self) -> Result<Vec<Message>> {
-        self.list_boxed().await
+        self.plain().list_boxed().await
     }
 
+    /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by
+    /// page.
+    ///
+    /// In the result, [`done`](Summary::done) is the number of calls.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::browse`](crate::Broker::browse).
+    pub async fn scan(&self, mut visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
+        self.plain().scan_boxed(&mut visit).await
+    }
+
+    /// Counts the selected dead letters by their cause and their last error.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::browse`](crate::Broker::browse).
+    pub async fn breakdown(&self) -> Result<Breakdown> {
+        self.plain().breakdown_boxed().await
+    }
+}
+
+impl DeadLetters {
     #[inline(never)]
     fn list_boxed(&self) -> Precompiled<'_, Result<Vec<Message>>> {
         Box::pin(async move {
@@ -52,33 +75,12 @@ impl DeadLetters {
         })
     }
 
-    /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by
-    /// page.
-    ///
-    /// In the result, [`done`](Summary::done) is the number of calls.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Broker::browse`](crate::Broker::browse).
-    pub async fn scan(&self, mut visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
-        self.scan_boxed(&mut visit).await
-    }
-
     #[inline(never)]
     fn scan_boxed<'a>(
         &'a self,
         visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send),
     ) -> Precompiled<'a, Result<Summary>> {
         Box::pin(self.scan_for(None, |message, _| visit(message)))
-    }
-
-    /// Counts the selected dead letters by their cause and their last error.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Broker::browse`](crate::Broker::browse).
-    pub async fn breakdown(&self) -> Result<Breakdown> {
-        self.breakdown_boxed().await
     }
 
     #[inline(never)]

@@ -28,7 +28,7 @@ pub(super) struct Found {
     scope: Scope,
 }
 
-impl WaitingMessages {
+impl<F> WaitingMessages<F> {
     /// Finds the selected messages, to delete them. Those that a consumer receives before the run are skipped.
     ///
     /// # Errors
@@ -37,7 +37,7 @@ impl WaitingMessages {
     /// SQS and Kafka, and for a stream on Redis or NATS that other groups may read.
     pub async fn plan_delete(&self) -> Result<Plan> {
         require_choice(self.takes_all || self.conditions.narrows(), "delete messages", &self.queue)?;
-        self.plan("delete messages", Change::Delete).await
+        self.plain().plan("delete messages", Change::Delete).await
     }
 
     /// Finds the selected messages that are delayed, to make them ready. Each keeps its attempt.
@@ -49,9 +49,11 @@ impl WaitingMessages {
     /// `NotFound` and `Unsupported`, as for [`plan_delete`](Self::plan_delete).
     pub async fn plan_run_now(&self) -> Result<Plan> {
         let parts: &[_] = if self.parts.contains(&Part::Delayed) { &[Part::Delayed] } else { &[] };
-        Self { parts, ..self.clone() }.plan("run messages now", Change::RunNow).await
+        WaitingMessages { parts, ..*self.plain() }.plan("run messages now", Change::RunNow).await
     }
+}
 
+impl WaitingMessages {
     #[inline(never)]
     fn plan(&self, operation: &'static str, change: Change) -> Precompiled<'_, Result<Plan>> {
         Box::pin(async move {

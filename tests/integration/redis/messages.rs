@@ -142,15 +142,12 @@ async fn equal_messages_with_a_delay_are_two_messages() {
 async fn a_slow_purge_finds_every_match() {
     let (server, _) = with_queue().await;
     let broker = Redis::new(url(&server)).lease(Duration::from_secs(12)).connect().await.unwrap();
-    let mut letters = DeadLetters::new(&broker, "orders").rate(15);
+    let letters = DeadLetters::new(&broker, "orders").rate(15);
     for number in 0..1_700 {
         let id = format!("letter-{number}");
-        broker.publish("orders.dlq", Message::new("{}").with_id(&id)).await.unwrap();
-        if number >= 1_500 {
-            letters = letters.id(id);
-        }
+        broker.publish("orders.dlq", Message::new("{}").with_id(id)).await.unwrap();
     }
-    let summary = letters.purge().await.unwrap();
+    let summary = letters.ids((1_500..1_700).map(|number| format!("letter-{number}"))).purge().await.unwrap();
     assert_eq!((summary.done, summary.kept), (200, 1_500), "{summary:?}");
     assert_eq!(broker.stats("orders.dlq").await.unwrap().ready, 1_500);
 }

@@ -108,17 +108,29 @@ macro_rules! filtered {
         let filter = $filter;
         let names =
             |all: &[String]| Vec::from_iter(all.iter().flat_map(|name| windlass::text::spellings(name)));
-        let selected = names(&filter.kinds).iter().fold($selected, |selected, kind| selected.kind(kind));
-        let selected = names(&filter.keys).iter().fold(selected, |selected, key| selected.key(key));
-        let selected = filter.errors.iter().fold(selected, |selected, text| selected.error_contains(text));
-        let selected = names(&filter.ids).iter().fold(selected, |selected, id| selected.id(id));
-        let selected = filter.texts.iter().fold(selected, |selected, text| selected.body_contains(text));
+        // An option that is left out is no filter, unlike an empty list.
+        let mut selected = $selected;
+        if !filter.kinds.is_empty() {
+            selected = selected.any_of(names(&filter.kinds), |selected, kind| selected.kind(kind));
+        }
+        if !filter.keys.is_empty() {
+            selected = selected.any_of(names(&filter.keys), |selected, key| selected.key(key));
+        }
+        if !filter.errors.is_empty() {
+            selected = selected.any_of(&filter.errors, |selected, text| selected.error_contains(text));
+        }
+        if !filter.ids.is_empty() {
+            selected = selected.ids(names(&filter.ids));
+        }
+        if !filter.texts.is_empty() {
+            selected = selected.any_of(&filter.texts, |selected, text| selected.body_contains(text));
+        }
         filter.headers.iter().fold(selected, |selected, header| match header.split_once('=') {
             Some((name, value)) => {
                 let values = windlass::text::spellings(value);
-                values.iter().fold(selected, |selected, value| selected.header(name.trim(), value))
+                selected.any_of(values, |selected, value| selected.header(name.trim(), value))
             }
-            None => selected.has_header(header.trim()),
+            None => selected.any_of([header.trim()], |selected, name| selected.has_header(name)),
         })
     }};
 }
