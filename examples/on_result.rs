@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use windlass::consumer::default_on_result;
+use windlass::consumer::default_on_error;
 use windlass::memory::{History, MemoryBroker};
 use windlass::source::{Nack, Settlement};
 use windlass::{Context, HandlerError, Message, QueueConsumer};
@@ -30,12 +30,13 @@ async fn charge(cents: u64, context: Context) -> anyhow::Result<Payment> {
 
 fn settle(result: &Result<Payment, HandlerError>, _: &Message) -> Settlement {
     match result {
+        Ok(Payment::Charged) => Settlement::Ack,
         // The retry policy limits the number of these retries.
         Ok(Payment::Pending) => Nack::retry_after(Duration::from_secs(2), "pending").into(),
         Err(HandlerError::Failed(error)) if error.downcast_ref::<Declined>().is_some() => {
             Nack::dead_letter("declined").into()
         }
-        other => default_on_result(other),
+        Err(error) => default_on_error(error),
     }
 }
 

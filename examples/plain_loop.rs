@@ -15,8 +15,6 @@
 
 #![allow(clippy::print_stdout)]
 
-use std::pin::pin;
-
 use futures::{StreamExt, TryStreamExt};
 use windlass::consumer::RetryPolicy;
 use windlass::{HandlerError, Message, shutdown_signal};
@@ -54,7 +52,7 @@ async fn main() -> windlass::Result<()> {
     println!("Press Ctrl-C to stop.");
     let source = broker.source("invoices").await?;
     let policy = RetryPolicy::default();
-    let mut invoices = pin!(source.clone().payloads::<Invoice>().take_until(shutdown_signal()));
+    let mut invoices = source.payloads::<Invoice>().take_until(shutdown_signal());
     while let Some((invoice, delivery)) = invoices.try_next().await? {
         let (id, attempt) = (delivery.message().id().to_owned(), delivery.message().attempt());
         let result = bill(invoice, attempt).await;
@@ -63,5 +61,5 @@ async fn main() -> windlass::Result<()> {
             Err(error) => println!("{id} attempt {attempt}: {error}"), // the message arrives again
         }
     }
-    source.close().await // returns the prefetched messages to the queue
+    Ok(()) // dropping the stream returns the prefetched messages to the queue
 }

@@ -40,6 +40,7 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
+pub(crate) use bulk::Admission;
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
 pub(crate) use count::Count;
@@ -197,7 +198,10 @@ impl Broker {
 
     /// Closes a new source with this connection, and lets its handlers reply through it.
     fn adopt(&self, source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
-        describe(&*source, |state| state.broker = Some(self.clone()));
+        describe(&*source, |state| {
+            state.broker = Some(self.clone());
+            state.last_steps = Arc::clone(&self.0.sources.last_steps);
+        });
         self.0.sources.add(source)
     }
 
@@ -233,13 +237,6 @@ impl Broker {
 
     pub(crate) fn needs_serial_publishing(&self, queue: &str) -> bool {
         (self.0.facts.needs_serial_publishing)(queue)
-    }
-
-    /// Returns true if this message keeps its place among concurrent publishes to a queue that has just confirmed one.
-    pub(crate) fn keeps_place(&self, queue: &str, message: &Message) -> bool {
-        self.max_unconfirmed(queue) > 1
-            && self.0.facts.serial_size.is_none_or(|size| message.size() < size)
-            && !message.has_own_key_in(queue)
     }
 
     /// Returns the number of publishes that can run at once, and still keep their order.

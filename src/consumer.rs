@@ -58,6 +58,7 @@ mod verdict;
 mod watcher;
 mod worker;
 
+use std::any::TypeId;
 use std::fmt;
 use std::hash::Hash;
 use std::marker::PhantomData;
@@ -74,7 +75,7 @@ pub use journal::Journal;
 #[cfg(feature = "json")]
 pub use keys::field_key;
 pub use keys::header_key;
-pub use on_result::default_on_result;
+pub use on_result::{default_on_error, default_on_result};
 pub use progress::{Progress, Stall, StallReason};
 pub use retry_policy::RetryPolicy;
 pub use signal::{run, shutdown_signal};
@@ -91,7 +92,7 @@ use self::settings::Settings;
 use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
 use crate::error::Result;
-use crate::handler::{CircuitBreaker, Decoder, Done, Handler, HandlerError};
+use crate::handler::{CircuitBreaker, Decoder, Done, Forward, Handler, HandlerError};
 use crate::message::Message;
 use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
@@ -205,6 +206,7 @@ impl<H, T: 'static, O> QueueConsumer<H, T, O> {
     /// - Two shared limits have the same name.
     /// - `max_per_key` is set on a keyed queue of RabbitMQ or Kafka, whose order it would break.
     /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
+    /// - The handler returns a [`Forward`] to `on_result`, which cannot publish it.
     pub fn start(self) -> Result<ConsumerHandle>
     where
         O: Done,
@@ -224,6 +226,8 @@ impl<H, T: 'static, O> QueueConsumer<H, T, O> {
 impl<H: Handler<T>, T: Send + 'static, O> QueueConsumer<H, T, O> {
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
     /// retries the message.
+    ///
+    /// If the output is not [`Done`], match each of its values, and end with `Err(error) =>` [`default_on_error`]`(error)`.
     ///
     /// The [retry policy](Self::retry_policy) limits all retries, also those with a delay of their own. A
     /// [`requeue_after`](crate::source::Nack::requeue_after) has no limit.
@@ -248,6 +252,7 @@ impl<H: Handler<T>, T: Send + 'static, O> QueueConsumer<H, T, O> {
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
         self.settings.on_result = Some(erase(decide));
+        self.settings.returns_forward = TypeId::of::<H::Output>() == TypeId::of::<Forward>();
         QueueConsumer {
             decoder: self.decoder,
             settings: self.settings,

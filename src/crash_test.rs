@@ -60,7 +60,7 @@
 //! | duplicate in a batch | A copy arrives right behind its message, or after its ack together with new messages. | A publisher repeats a request. |
 //! | late duplicate | A copy arrives 30 minutes after the ack. | A backlog, or an outage. |
 //! | used attempt | The first call for a message is attempt 2. | SQS and NATS count each delivery. |
-//! | shutdown | The [token](crate::Context::cancellation) of a call is cancelled during a wait. Its result counts. | A handler outlasts the drain of a deployment. |
+//! | shutdown | The [token](crate::Context::cancellation) of a call is cancelled during a wait. | A handler outlasts the drain of a deployment. |
 //! | failed publish | A publish returns an error, before or after its message is stored. | The broker is away, or its reply is lost. |
 //! | slow call | A wait takes 30 minutes, so the timeouts on the clock of the broker end. In further runs, a second instance then handles another message. | A database is slow, and a lock expires. |
 //! | cut-off call | Like the end of a lease, but after 30 minutes, and the token is cancelled. | A process loses its network. |

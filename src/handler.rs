@@ -26,6 +26,8 @@ use std::sync::Arc;
 
 pub use batch::{BatchContext, BatchHandler, BatchResult};
 pub use circuit_breaker::{CircuitBreaker, CircuitState};
+#[doc(hidden)]
+pub use concurrency::Concurrency;
 pub use context::Context;
 pub use done::Done;
 pub use error::{Direction, HandlerError};
@@ -103,7 +105,7 @@ pub trait Handler<T>: Send + Sync + 'static {
 
     /// Returns the handler that this one wraps. Default: `None`.
     ///
-    /// The consumer then sees its name, its circuit breakers and its routes. Without the routes, events and dead
+    /// The consumer then sees its name, its circuit breakers, its limit and its routes. Without the routes, events and dead
     /// letters lack the kind of their message.
     ///
     /// ```
@@ -144,6 +146,12 @@ pub trait Handler<T>: Send + Sync + 'static {
     #[doc(hidden)]
     fn routes(&self) -> Option<Arc<Routes>> {
         self.inner_handler()?.routes
+    }
+
+    /// Returns the outermost concurrency limit around this handler.
+    #[doc(hidden)]
+    fn concurrency_limit(&self) -> Option<Concurrency> {
+        self.inner_handler()?.concurrency_limit
     }
 
     /// The same as [`handle`](Self::handle). The bound lets a function look into an error of anyhow without `unsafe`.

@@ -29,7 +29,8 @@
 //! rolls back. With `REPEATABLE READ` or `SERIALIZABLE`, the duplicate fails instead, and its retry is skipped.
 //!
 //! A handler with an inbox must send its messages through the `outbox`. If it published them after the commit, a crash in
-//! between would lose them, because the next delivery is skipped.
+//! between would lose them, because the next delivery is skipped. So a handler that returns a
+//! [`Forward`](crate::handler::Forward) gets an error in place of a key.
 //!
 //! # Ids
 //!
@@ -57,9 +58,10 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::clock::LONGEST_WAIT;
+use crate::deliveries::StreamDelivery;
 use crate::error::{Error, ErrorKind};
 use crate::handler::{Context, HandlerError};
-use crate::message::{Identity, Message};
+use crate::message::{Digest, Identity, Message};
 
 /// The namespace of the keys.
 const NAMESPACE: Uuid = Uuid::from_u128(0x5b0e_6c1a_94d3_4f27_8a41_c7e9_32d8_6f05);
@@ -116,13 +118,12 @@ impl Inbox {
 
     /// Returns the argument of [`POSTGRES`](Self::POSTGRES) or [`SQLITE`](Self::SQLITE) for the message of a handler.
     ///
-    /// If that handler then returns messages in a [`Forward`](crate::handler::Forward), the consumer logs a warning.
-    ///
     /// # Errors
     ///
     /// A [terminal](HandlerError::terminal) error if the message has no [usable id](self#ids), or if the retention is 0.
+    /// An ordinary error if the handler returns a [`Forward`](crate::handler::Forward), so that its message is retried until
+    /// you have changed the handler.
     pub fn key(&self, context: &Context) -> Result<String, HandlerError> {
-        context.note_inbox();
         self.message_key(context.queue(), context.message())
     }
 
@@ -133,48 +134,101 @@ impl Inbox {
     /// The errors of [`key`](Self::key).
     pub fn message_key(&self, queue: &str, message: &Message) -> Result<String, HandlerError> {
         match message.identity() {
-            Identity::Id => self.argument(&[queue, message.id()]),
-            Identity::IdAndHash(hash) => self.argument(&[queue, message.id(), &hash]),
-            Identity::None => Err(self.refusal(
+            Identity::Id => self.argument(message, &[queue, message.id()]),
+            Identity::IdAndHash(hash) => self.argument(message, &[queue, message.id(), &hash]),
+            Identity::None => Err(HandlerError::terminal(self.refusal(
                 "the message was published without an id, so duplicates cannot be detected; set an id in the \
                  publisher (`message_id` on RabbitMQ), or pass a payload field to `Inbox::custom_key`",
-            )),
+            ))),
         }
     }
 
     /// Like [`key`](Self::key), with your own id in place of that of the message, such as the number of an order.
     ///
+    /// `received` is the [`Context`] of a handler, or the [`StreamDelivery`] of a loop.
+    ///
     /// # Errors
     ///
-    /// A [terminal](HandlerError::terminal) error if `id` is empty, or if the retention is 0.
-    pub fn custom_key(&self, queue: &str, id: impl ToString) -> Result<String, HandlerError> {
+    /// The errors of [`key`](Self::key). An empty `id` is not usable.
+    pub fn custom_key<R: Received + ?Sized>(
+        &self,
+        received: &R,
+        id: impl ToString,
+    ) -> Result<String, HandlerError> {
         match id.to_string() {
-            id if id.is_empty() => Err(self.refusal(
+            id if id.is_empty() => Err(HandlerError::terminal(self.refusal(
                 "the id for `custom_key` is empty; pass a value that uniquely identifies the message",
-            )),
-            id => self.argument(&[queue, &id]),
+            ))),
+            id => self.argument(received.message(), &[received.queue(), &id]),
         }
     }
 
     /// Returns 32 hexadecimal digits, a space, and the retention in milliseconds.
-    fn argument(&self, parts: &[&str]) -> Result<String, HandlerError> {
+    fn argument(&self, message: &Message, parts: &[&str]) -> Result<String, HandlerError> {
+        if message.is_before_forward() {
+            return Err(HandlerError::failed(self.refusal(
+                "a handler that returns a `Forward` cannot use an inbox, because it would skip the delivery that \
+                 must repeat a failed publish; store the messages in an `Outbox` instead, or in a router, wrap only \
+                 the other routes in `Forward::with`",
+            )));
+        }
         if self.retention.is_zero() {
-            return Err(self.refusal(
+            return Err(HandlerError::terminal(self.refusal(
                 "the retention is 0, so the inbox would never detect a duplicate; set a longer retention",
-            ));
+            )));
         }
-        let mut bytes = Vec::new();
-        for part in [&*self.name].iter().chain(parts) {
-            // Without the lengths, the queue `a` with the id `bc` would have the key of `ab` with `c`.
-            bytes.extend((part.len() as u64).to_be_bytes());
-            bytes.extend(part.as_bytes());
-        }
+        let mut digest = Digest::default();
+        [&*self.name].iter().chain(parts).for_each(|part| digest.add(part));
         let millis = self.retention.min(LONGEST_WAIT).as_nanos().div_ceil(1_000_000);
-        Ok(format!("{} {millis}", Uuid::new_v5(&NAMESPACE, &bytes).simple()))
+        Ok(format!("{} {millis}", digest.finish(&NAMESPACE).simple()))
     }
 
-    fn refusal(&self, text: &str) -> HandlerError {
-        let error = Error::new(ErrorKind::Invalid, "inbox").with_message(text);
-        HandlerError::terminal(error.with_context("name", &*self.name))
+    fn refusal(&self, text: &str) -> Error {
+        Error::new(ErrorKind::Invalid, "inbox").with_message(text).with_context("name", &*self.name)
+    }
+}
+
+/// A message together with its queue, for [`Inbox::custom_key`].
+#[diagnostic::on_unimplemented(
+    message = "`custom_key` needs the handler's `Context` or the loop's `StreamDelivery`, but got `{Self}`",
+    label = "pass `&context` or `&delivery` here",
+    note = "for another queue name, or after `receive`, pass a pair: `&(queue, &message)`"
+)]
+pub trait Received {
+    /// Returns the name of the queue.
+    fn queue(&self) -> &str;
+
+    /// Returns the message.
+    fn message(&self) -> &Message;
+}
+
+impl Received for Context {
+    fn queue(&self) -> &str {
+        self.queue()
+    }
+
+    fn message(&self) -> &Message {
+        self.message()
+    }
+}
+
+impl Received for StreamDelivery {
+    fn queue(&self) -> &str {
+        self.queue()
+    }
+
+    fn message(&self) -> &Message {
+        self.message()
+    }
+}
+
+/// For a message from [`receive`](crate::MessageSource::receive), or for keys that several queues share under one name.
+impl Received for (&str, &Message) {
+    fn queue(&self) -> &str {
+        self.0
+    }
+
+    fn message(&self) -> &Message {
+        self.1
     }
 }

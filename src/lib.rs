@@ -211,9 +211,3 @@ pub use router::Router;
 pub use schedule::Schedule;
 #[doc(inline)]
 pub use source::MessageSource;
-
-/// Runs the code of the README as a test.
-#[cfg(all(doctest, feature = "json"))]
-#[doc = include_str!("../README.md")]
-#[derive(Debug)]
-pub struct Readme;

@@ -7,6 +7,7 @@ mod crashes;
 mod expiration;
 #[cfg(feature = "json")]
 pub(crate) mod field;
+mod forwarded;
 mod headers;
 mod id;
 mod jitter;
@@ -50,6 +51,7 @@ pub use trace::{Propagation, RawContext};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use expiration::limit_deadline;
 pub(crate) use expiration::{cannot_expire, refuse_expiration, withheld_expiration};
+pub(crate) use forwarded::Digest;
 pub(crate) use id::Identity;
 pub(crate) use priority::PriorityScale;
 pub(crate) use random_id::RandomIds;
@@ -88,6 +90,8 @@ pub struct Message {
     /// True if the program has called [`with_priority`](Self::with_priority), and so does not only pass a priority on.
     has_own_priority: bool,
     id_origin: IdOrigin,
+    /// See [`before_forward`](Self::before_forward).
+    is_before_forward: bool,
 }
 
 /// The part of a message that its publisher sets.
@@ -180,6 +184,7 @@ impl Message {
             was_put_back: false,
             has_own_priority: false,
             id_origin: IdOrigin::Stored,
+            is_before_forward: false,
         }
     }
 
@@ -470,6 +475,7 @@ impl Message {
             was_put_back: false,
             has_own_priority: false,
             id_origin: IdOrigin::Stored,
+            is_before_forward: false,
         };
         if !sent.is_copy() && sent.last_error().is_none() {
             return sent;

@@ -88,7 +88,7 @@ use crate::queue::Queue;
 ///
 /// A [`Route`] gives one kind its own retry policy and timeout. A route can also have further
 /// [policies](crate::handler::WithPolicies). While its circuit breaker is open, its messages wait in the broker, and the other
-/// routes go on.
+/// routes go on. They also pass the messages that wait for its [concurrency limit](crate::handler::WithPolicies::concurrency).
 #[must_use]
 pub struct Router<S = (), O = ()> {
     state: S,
@@ -271,8 +271,10 @@ impl<S, O: Send + 'static> Router<S, O> {
             routes.missing_kind = nested.missing_kind.clone().or(routes.missing_kind.take());
         }
         match &kind {
-            Some(kind) => routes.add(kind.as_str().into(), handler.handler_name()),
-            None => routes.set_fallback(handler.handler_name()),
+            Some(kind) => {
+                routes.add(kind.as_str().into(), handler.handler_name(), handler.concurrency_limit())
+            }
+            None => routes.set_fallback(handler.handler_name(), handler.concurrency_limit()),
         }
         let call: Box<dyn Call<O>> = Box::new(Decoding { decoder, handler });
         let call = policy.into_iter().fold(call, |call, policy| Box::new(WithPolicy(call, policy)));

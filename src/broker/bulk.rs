@@ -71,21 +71,21 @@ impl Broker {
         I: IntoIterator<Item: Into<Message>>,
     {
         let messages = stream::iter(messages).map(|message| (message.into(), ()));
-        self.publish_stream(queue, messages, usize::MAX, None).map(|((), result)| result)
+        self.publish_stream(Admission::new(self, queue, usize::MAX), messages, None)
+            .map(|((), result)| result)
     }
 
-    /// Like [`publish_all`](Self::publish_all), with a tag for each message, and at most `max_count` unconfirmed ones.
+    /// Like [`publish_all`](Self::publish_all), with a tag for each message, to the queue of `admission`.
     pub(crate) fn publish_stream<'a, T, S>(
         &'a self,
-        queue: &'a str,
+        mut admission: Admission<'a>,
         messages: S,
-        max_count: usize,
         delay: Option<Duration>,
     ) -> impl Stream<Item = (T, Result<()>)> + Unpin
     where
         S: Stream<Item = (Message, T)> + Unpin,
     {
-        let mut admission = Admission::new(self, queue, max_count);
+        let queue = admission.queue;
         let mut ids = RandomIds::default();
         let mut messages = messages.inspect(move |(message, _)| ids.assign(message)).peekable();
         let (mut unconfirmed, mut results) = (FuturesOrdered::new(), VecDeque::new());
@@ -126,7 +126,7 @@ impl Broker {
 }
 
 /// Decides when the next message of a bulk may start, so that memory is bounded and the order is kept.
-struct Admission<'a> {
+pub(crate) struct Admission<'a> {
     queue: &'a str,
     max_count: usize,
     serial_size: usize,
@@ -139,7 +139,8 @@ struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    fn new(broker: &Broker, queue: &'a str, max_count: usize) -> Self {
+    /// Allows at most `max_count` unconfirmed messages.
+    pub(crate) fn new(broker: &Broker, queue: &'a str, max_count: usize) -> Self {
         Self {
             queue,
             max_count: max_count.min(broker.max_unconfirmed(queue)),
@@ -149,6 +150,20 @@ impl<'a> Admission<'a> {
             is_serial: true,
             had_own_key: false,
         }
+    }
+
+    /// Sets whether the queue has just confirmed a message that took the usual way.
+    pub(crate) fn on_open_way(self, is_open: bool) -> Self {
+        Self { is_serial: !is_open, ..self }
+    }
+
+    pub(crate) fn takes_usual_way(&self, message: &Message) -> bool {
+        message.size() < self.serial_size && !message.has_own_key_in(self.queue)
+    }
+
+    /// Returns true if these messages wait for no confirmation, and a further one could follow them at once.
+    pub(crate) fn starts_at_once(mut self, messages: &[Message]) -> bool {
+        messages.iter().all(|message| self.admit(message).is_some() && self.has_room())
     }
 
     fn has_room(&self) -> bool {

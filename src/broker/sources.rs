@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::source::last_step::LastSteps;
 use crate::source::{Health, MessageSource};
 
 /// The sources that a connection has opened.
@@ -15,6 +16,7 @@ pub(super) struct OpenSources {
     open: Mutex<Vec<Weak<dyn MessageSource>>>,
     /// Cancelled under the lock of `open`.
     closed: CancellationToken,
+    pub(super) last_steps: Arc<LastSteps>,
 }
 
 impl OpenSources {

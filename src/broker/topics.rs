@@ -7,7 +7,7 @@ use crate::codec::Codec;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};
 use crate::queue::{Topic, check_name};
-use crate::source::MessageSource;
+use crate::source::{MessageSource, describe};
 
 /// # Topics and exclusive queues
 impl Broker {
@@ -50,7 +50,9 @@ impl Broker {
     /// `Unsupported` on brokers without [`broadcast`](Self::broadcast).
     pub async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
         check_name("subscribe", topic)?;
-        self.adopt(self.call("subscribe", |backend| backend.subscribe(topic)).await?)
+        let source = self.call("subscribe", |backend| backend.subscribe(topic)).await?;
+        describe(&*source, |state| state.name_subscriber(&*source.clock()));
+        self.adopt(source)
     }
 
     /// Creates an exclusive queue, which only the returned source can consume. When the source closes, the queue is

@@ -15,7 +15,7 @@ use super::callee::{Callee, Results};
 use super::control::Control;
 use super::in_flight::{Batch, InFlight};
 use super::lifecycle;
-use super::on_result::{OnResult, Output, default_on_result};
+use super::on_result::{OnResult, Output, default_on_error};
 use super::span::{self, LOG};
 use super::verdict::Verdict;
 use crate::error::{Escaped, panic_text};
@@ -63,11 +63,10 @@ impl Caller {
         }
         let mut records = batch.iter().filter_map(|in_flight| in_flight.call.record.as_deref());
         let may_have_given_up =
-            records.any(Record::is_token_watched) && first.token(&origin.shutdown).is_cancelled();
+            records.any(Record::is_token_watched) && first.is_told_to_stop(&origin.shutdown);
         let mut first_failed = None;
         results.reverse();
         for in_flight in batch.iter_mut().filter(|in_flight| in_flight.call.is_made) {
-            in_flight.call.may_have_given_up = may_have_given_up;
             // An interrupted call has no results.
             let ended = results.pop();
             if ended.as_ref().is_some_and(|ended| !ended.is_handled) {
@@ -82,6 +81,9 @@ impl Caller {
                 }
                 _ => Verdict::interrupted(Outcome::Interrupted),
             };
+            if may_have_given_up && in_flight.call.is_made {
+                self.keep_message(&mut in_flight.verdict);
+            }
             span::end(in_flight);
         }
     }
@@ -133,6 +135,16 @@ impl Caller {
         }
     }
 
+    /// Replaces an ack or a dead letter with a requeue. A handler that stops at its token can return any result, so only
+    /// another call shows whether the work is done.
+    #[cold]
+    fn keep_message(&self, verdict: &mut Verdict) {
+        if verdict.returning().is_none() {
+            let cause = if self.control.shutdown.is_cancelled() { "shutting_down" } else { "cancelled" };
+            *verdict = Verdict::new(Outcome::Interrupted, Nack::requeue_now(cause));
+        }
+    }
+
     /// Returns true if a shutdown has caused this failure, so that it says nothing about the message.
     fn is_cut_short(&self, result: &Result<Output, HandlerError>) -> bool {
         matches!(result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning))
@@ -162,7 +174,9 @@ impl Caller {
 
     /// Asks `on_result`, or the default mapping, for the settlement of a result.
     fn choose(&self, result: Result<Output, HandlerError>, message: &Message) -> Settlement {
-        let Some(on_result) = &self.on_result else { return default_on_result(&result) };
+        let Some(on_result) = &self.on_result else {
+            return result.as_ref().map_or_else(default_on_error, |_| Settlement::Ack);
+        };
         catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
             let Control { warnings, clock, queue, .. } = &*self.control;
             let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));

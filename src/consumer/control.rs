@@ -15,7 +15,7 @@ use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::event::ConsumerEvent;
-use super::in_flight::{InFlight, Notes};
+use super::in_flight::{InFlight, Notes, RouteTurn};
 use super::log::ResultLog;
 use super::progress::Progress;
 use super::retry_policy::RetryPolicy;
@@ -264,6 +264,7 @@ impl Control {
             broker: self.capabilities,
             poison_ids: &self.poison_ids,
             is_ready: self.is_ready(),
+            is_route_full: in_flight.place.route_turn == RouteTurn::Refused,
             circuit: match self.circuit_opens_until() {
                 None => CircuitState::Closed,
                 Some(until) if until > self.clock.now() => CircuitState::Open,
@@ -448,6 +449,7 @@ impl Control {
             source,
             calls: &state.running.calls(self.rules.call_timeout, |route| self.handler_name(route)),
             failing_key: state.scheduler.failing_key(source.are_keys_blocking),
+            filled_limit: state.scheduler.limit_filled_by_keys(),
             suspect_queue: state.suspect_queue.as_deref(),
         };
         question(&state.stalls, &situation, now)

@@ -46,6 +46,8 @@ pub(super) struct InFlight {
     /// True once the handler has had the message, or it has waited for the handler of its earlier delivery. From then
     /// on, the message may be the reason for a loss.
     pub(super) has_started: bool,
+    /// True once the handler has had this delivery, which may now wait for a retry in place.
+    pub(super) has_had_call: bool,
     pub(super) call: Call,
     /// A requeue, until a call or a release gives the message its own verdict.
     pub(super) verdict: Verdict,
@@ -62,6 +64,7 @@ pub(super) struct Place {
     pub(super) key: Option<u64>,
     /// The number of its route. 0 without a router.
     pub(super) route: usize,
+    pub(super) route_turn: RouteTurn,
     pub(super) size: usize,
     /// The size of its batch, if that must be smaller than usual.
     pub(super) small_batch: Option<usize>,
@@ -71,6 +74,17 @@ pub(super) struct Place {
     pub(super) is_pinned: bool,
     /// The end of the delay of a retry in place that began in an earlier delivery.
     pub(super) resumes_at: Option<Instant>,
+    /// True once the message waits in this process for a further call.
+    pub(super) is_retry: bool,
+}
+
+/// The standing of a message with the concurrency limit of its route.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum RouteTurn {
+    None,
+    Taken,
+    /// The limit allows no further message to wait.
+    Refused,
 }
 
 impl Place {
@@ -109,8 +123,6 @@ pub(super) struct Call {
     pub(super) is_remembered: bool,
     /// True if the message needs no call, because that for its earlier delivery has succeeded too late.
     pub(super) is_covered: bool,
-    /// True if the program has asked for the token, and that was cancelled. An `Ok` may then leave the work undone.
-    pub(super) may_have_given_up: bool,
     /// True if one line of the log covers its whole batch.
     pub(super) has_summary: bool,
     /// Only for OpenTelemetry.
@@ -131,11 +143,13 @@ impl InFlight {
             age: Duration::ZERO,
             key: None,
             route: Routes::OTHER,
+            route_turn: RouteTurn::None,
             size: message.size(),
             small_batch: None,
             suspicion: None,
             is_pinned: false,
             resumes_at: None,
+            is_retry: false,
         };
         Self {
             hash: message.quick_hash(),
@@ -151,6 +165,7 @@ impl InFlight {
             loss: None,
             notes: Notes::default(),
             has_started: false,
+            has_had_call: false,
             call: Call::new(now),
             verdict: Verdict::interrupted(Outcome::NotCalled),
         }
@@ -180,8 +195,7 @@ impl InFlight {
 
     /// Returns true if the message is acked because its work is done. `on_result` can also ack a failure.
     pub(super) fn has_succeeded(&self) -> bool {
-        let is_done = matches!(self.verdict.outcome, Outcome::Done) && !self.call.may_have_given_up;
-        self.is_acked() && (is_done || self.call.is_covered)
+        self.is_acked() && (matches!(self.verdict.outcome, Outcome::Done) || self.call.is_covered)
     }
 
     /// Returns true if the message returns at once, and nothing limits how often that happens.
@@ -201,7 +215,6 @@ impl Call {
             must_wait: false,
             is_remembered: false,
             is_covered: false,
-            may_have_given_up: false,
             has_summary: false,
             span: None,
             record: None,

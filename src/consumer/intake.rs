@@ -131,6 +131,15 @@ pub(super) fn end(
     if control.rules.reader.is_ordered_by_key {
         follow_queue(control, state);
     }
+    follow_retries(control, state);
+}
+
+/// Gives the source room for the retries in place, which it counts like any other message.
+#[inline]
+pub(super) fn follow_retries(control: &Control, state: &mut State) {
+    if let Some(limits) = state.scheduler.adapt_prefetch() {
+        control.source.set_prefetch(limits);
+    }
 }
 
 /// Counts the error of a receive that has ended. Pauses if it is transient, and returns it otherwise.

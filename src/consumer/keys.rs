@@ -150,7 +150,7 @@ pub(super) fn follow_queue(control: &Control, state: &mut State) {
         return;
     }
     state.scheduler.set_order(if facts.keeps_order() { Order::None } else { control.rules.order });
-    control.source.set_prefetch(state.scheduler.rules().prefetch());
+    control.source.set_prefetch(state.scheduler.prefetch());
     if let Some(max_per_key @ 2..) = facts.max_per_key {
         tracing::warn!(
             queue = &*control.queue,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::control::{Control, State};
-use super::in_flight::{InFlight, Notes};
+use super::in_flight::{InFlight, Notes, RouteTurn};
 use super::span::LOG;
 use super::verdict::Verdict;
 use crate::clock::after;
@@ -16,16 +16,19 @@ use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Delivery, Nack, RetryInPlace, Settlement, expiry, key_facts};
 use crate::warnings::limited_warn;
 
-/// From this attempt on, a message of a batch runs alone.
-const FIRST_ATTEMPT_ALONE: u32 = 3;
+/// The number of attempts in a full batch. Most failures have nothing to do with the messages.
+const FULL_ATTEMPTS: u32 = 2;
+
+/// The factor by which the batch shrinks with each later attempt.
+const SHRINKING: usize = 10;
 
 /// The time between two checks whether the handler of a message's earlier delivery has ended.
 const EARLIER_CALL_CHECK: Duration = Duration::from_secs(1);
 
 /// Returns the size of the batch for a message, if it must be smaller than usual.
 ///
-/// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
-/// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
+/// A bad message fails its whole batch. Retries in ever smaller batches find it with few calls, and the last one runs alone. So
+/// it dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
 /// without a settlement.
 pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usize> {
     let InFlight { message, notes, place, .. } = in_flight;
@@ -33,8 +36,9 @@ pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usi
         (1, _) => None,
         _ if place.suspicion.is_some() || notes.losses.total() >= Message::SUSPICIOUS => Some(1),
         (_, ..=1) => None,
-        (size, ..FIRST_ATTEMPT_ALONE) if !control.retry_policy.is_last_attempt(message) => Some(size.isqrt()),
-        _ => Some(1),
+        _ if control.retry_policy.is_last_attempt(message) => Some(1),
+        (_, ..=FULL_ATTEMPTS) => None,
+        (size, attempt) => Some(size.div_ceil(SHRINKING.saturating_pow(attempt - FULL_ATTEMPTS))),
     }
 }
 
@@ -83,7 +87,7 @@ fn resume_retry(control: &Control, in_flight: &mut InFlight) {
     if control.rules.retries_in_place(in_flight) && !control.poison_ids.contains(&in_flight.message) {
         in_flight.since = in_flight.since.max(retry.due);
     }
-    in_flight.place.resumes_at = Some(in_flight.since);
+    (in_flight.place.resumes_at, in_flight.place.is_retry) = (Some(in_flight.since), true);
     in_flight.place.is_pinned = !control.rules.requeues_retries();
 }
 
@@ -101,8 +105,9 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         }
         in_flight.call.is_made = true;
         if !control.rules.reader.is_loop {
-            let record =
-                Record::new(control.system, Some((in_flight.since, now))).shared(state.last_record.take());
+            let mut record = Record::new(control.system, Some((in_flight.since, now)));
+            record.is_line_full = in_flight.place.route_turn == RouteTurn::Refused;
+            let record = record.shared(state.last_record.take());
             let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
             in_flight.call.record = Some(record);
             // At once, because a later message of this batch can be its next delivery.
@@ -202,6 +207,7 @@ pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
             in_flight.call.is_remembered = true;
         }
         in_flight.has_started |= in_flight.call.is_made || in_flight.call.must_wait;
+        in_flight.has_had_call |= in_flight.call.is_made;
         in_flight.call.ended = now;
         // Only an event needs the record from here on.
         if control.on_event.is_empty() {

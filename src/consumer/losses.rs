@@ -23,9 +23,7 @@ pub(super) async fn run(control: Arc<Control>) {
         for LostMessage { message, call, since, loss } in
             control.read(|state| state.running.lost(&state.keeper))
         {
-            let token = call.token(&control.shutdown);
-            if !token.is_cancelled() {
-                token.cancel();
+            if call.revoke(&control.shutdown) && !control.shutdown.is_cancelled() {
                 let now = control.clock.now();
                 limited_warn!(
                     control.warnings.cancelled_calls, now, target: LOG, queue, handler, id = message.id(),

@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use crate::error::Chain;
-use crate::handler::{Direction, HandlerError};
+use crate::handler::{Direction, Done, HandlerError};
 use crate::message::Message;
 use crate::source::{Cause, Nack, Settlement, expiry};
 
@@ -53,12 +53,33 @@ pub(super) fn erase<O: 'static>(
 /// attempt, except on SQS and NATS. There, only a [delayed one](crate::guide::failures#try-later) can keep its attempt.
 ///
 /// If a consumer [knows the circuit breaker](crate::handler::Handler::circuit_breakers), it requeues the message at once,
-/// and receives nothing until the circuit allows a call.
+/// and receives nothing until the circuit allows a call. A message that the concurrency limit of its route rejects or
+/// drops waits for 1 s, so that the other kinds pass it.
 ///
-/// **Every `Ok` is acked, whatever it holds.** If an output can stand for a failure, as a nested `Result` does, match it in
-/// your `on_result` before you call this function.
-pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
-    result.as_ref().map_or_else(|error| default_nack(error).into(), |_| Settlement::Ack)
+/// Every `Ok` is acked, so the output must be [`Done`]. Match any other output yourself, and pass only the errors to
+/// [`default_on_error`].
+pub fn default_on_result<T: Done>(result: &Result<T, HandlerError>) -> Settlement {
+    result.as_ref().map_or_else(default_on_error, |_| Settlement::Ack)
+}
+
+/// Maps an error to a settlement, as [`default_on_result`] does. It is the last arm of an
+/// [`on_result`](super::QueueConsumer::on_result) that matches each output itself.
+///
+/// ```
+/// use windlass::consumer::default_on_error;
+/// use windlass::source::{Nack, Settlement};
+/// use windlass::{HandlerError, Message};
+///
+/// fn settle(is_paid: &Result<bool, HandlerError>, _: &Message) -> Settlement {
+///     match is_paid {
+///         Ok(true) => Settlement::Ack,
+///         Ok(false) => Nack::dead_letter("declined").into(),
+///         Err(error) => default_on_error(error),
+///     }
+/// }
+/// ```
+pub fn default_on_error(error: &HandlerError) -> Settlement {
+    default_nack(error).into()
 }
 
 /// Returns the row of the table of [`default_on_result`].

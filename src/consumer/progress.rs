@@ -63,6 +63,9 @@ pub enum StallReason {
     /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not answer, or a user with a higher
     /// rate takes all its calls.
     SharedLimit,
+    /// Messages wait for the [concurrency limit](crate::handler::WithPolicies::concurrency) of their route, whose calls have
+    /// not ended.
+    RouteBusy,
 }
 
 impl StallReason {
@@ -81,6 +84,7 @@ impl StallReason {
             Self::Source => "source",
             Self::Blocked => "blocked",
             Self::SharedLimit => "shared_limit",
+            Self::RouteBusy => "route_busy",
         }
     }
 
@@ -105,6 +109,7 @@ impl StallReason {
             }
             Self::Blocked => "no messages are arriving",
             Self::SharedLimit => "the store that holds the shared rate limit is failing or not responding",
+            Self::RouteBusy => "messages are waiting for the concurrency limit of their route",
         }
     }
 }

@@ -138,7 +138,7 @@ fn update_notes(
     match (result, &in_flight.verdict.settlement) {
         (Err(error), _) if error.kind() == ErrorKind::Stale => {
             if in_flight.has_started {
-                let count = if in_flight.call.is_made { Losses::count_call } else { Losses::count_wait };
+                let count = if in_flight.has_had_call { Losses::count_call } else { Losses::count_wait };
                 notes.update(&in_flight.message, |notes| count(&mut notes.losses));
             }
             if in_flight.has_succeeded() && !in_flight.call.is_remembered {

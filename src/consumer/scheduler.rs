@@ -1,6 +1,6 @@
 //! Decides which message may start now. Does no I/O, and takes the time as an argument.
 //!
-//! **A call starts if the gate is open, and a worker, its key and the rate allow it**: see [`Scheduler::may_start`].
+//! **A call starts if the gate is open, and a worker, its key, its route and the rate allow it**: see [`Scheduler::may_start`].
 //!
 //! ```text
 //!            arrive            next            finish             leave
@@ -17,11 +17,12 @@ mod rate;
 mod rates;
 mod refill;
 mod releases;
+mod route_lines;
 mod rules;
 #[cfg(test)]
 mod tests;
 
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::Instant;
 
 pub(super) use gate::Mode;
@@ -41,11 +42,15 @@ use super::progress::StallReason;
 use super::stall::FailingKey;
 use super::status::{Status, ThrottleReason};
 use crate::clock::{after, earliest};
-use crate::source::Nack;
+use crate::handler::Concurrency;
 use crate::source::crashes::Suspicion;
+use crate::source::{Nack, Prefetch};
 
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
 const MAX_SETTLING: usize = 4_096;
+
+/// The memory that a retry in place takes beside its message. It keeps their number below RabbitMQ's largest prefetch.
+const RETRY_BYTES: usize = 1_024;
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -77,6 +82,8 @@ pub(super) struct Scheduler {
     isolator: Isolator,
     /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
     has_retried: bool,
+    /// The number of retries for which the limits of the source have further room.
+    retries_in_prefetch: usize,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -220,8 +227,9 @@ impl Scheduler {
     /// worker. With a limit of 2,000, batches of 10, 3 free workers and 1,990 waiting messages, the room is 40.
     fn room(&self) -> usize {
         let Rules { max_waiting, max_waiting_bytes, batch_size, .. } = self.rules;
-        let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(self.backlog.len());
-        match self.backlog.bytes() {
+        let waiting = self.backlog.len() - self.extra_retries();
+        let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(waiting);
+        match self.waiting_bytes() {
             bytes if bytes > max_waiting_bytes => 0,
             // Each worker can get one message above the limit, but not one batch.
             bytes if batch_size > 1 && bytes + self.started_bytes > max_waiting_bytes => {
@@ -229,6 +237,28 @@ impl Scheduler {
             }
             _ => room,
         }
+    }
+
+    /// Returns the number of retries in place that only the limit in bytes counts.
+    #[inline]
+    fn extra_retries(&self) -> usize {
+        if self.rules.counts_retries() { 0 } else { self.backlog.retries() }
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        self.backlog.bytes() + self.extra_retries() * RETRY_BYTES
+    }
+
+    /// Returns the limits for the source.
+    pub(super) fn prefetch(&self) -> Prefetch {
+        self.rules.prefetch(self.retries_in_prefetch)
+    }
+
+    /// Returns the limits for the source, if they must follow the number of retries.
+    #[inline]
+    pub(super) fn adapt_prefetch(&mut self) -> Option<Prefetch> {
+        let retries = self.extra_retries();
+        (replace(&mut self.retries_in_prefetch, retries) != retries).then(|| self.prefetch())
     }
 
     fn space(&self) -> Space {
@@ -298,6 +328,7 @@ impl Scheduler {
             self.rates.is_closed().then_some(StallReason::RateLimit),
             (self.has_call(now) && self.is_open(now) && !self.rates.allow_start(now))
                 .then_some(StallReason::RateLimit),
+            (self.backlog.ready() == 0 && self.backlog.behind_routes() > 0).then_some(StallReason::RouteBusy),
             (self.backlog.ready() == 0
                 && (self.is_full() || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
             .then_some(StallReason::KeysBusy),
@@ -320,6 +351,17 @@ impl Scheduler {
             .failing_keys()
             .filter(|(key, waiting)| is_full || (*waiting > 0 || is_queue_blocked) && !key.is_postponed);
         holding.max_by_key(|(_, waiting)| *waiting).map(|(key, _)| key)
+    }
+
+    /// Returns the number of failing keys and the name of the limit, if several keys have filled that together.
+    pub(super) fn limit_filled_by_keys(&self) -> Option<(usize, &'static str)> {
+        if self.backlog.retries() < 2 || !self.cannot_grow() {
+            return None;
+        }
+        let max_bytes =
+            self.rules.partition_limits().map_or(self.rules.max_waiting_bytes, |limits| limits.pooled_bytes);
+        let is_large = self.waiting_bytes() + self.started_bytes >= max_bytes;
+        Some((self.backlog.retries(), if is_large { "max_prefetch_bytes" } else { "max_prefetch" }))
     }
 
     /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message.
@@ -378,8 +420,8 @@ impl Scheduler {
 impl Scheduler {
     /// Returns the number of messages for the next call, or 0 if it has to wait for messages.
     ///
-    /// A trial and a suspect run alone, and messages that have failed before go in small batches. Otherwise, a full batch
-    /// starts at once. An incomplete one starts when its wait is over, or earlier if it cannot grow because the backlog is
+    /// A trial and a suspect run alone, and messages that have failed repeatedly go in small batches. A full batch of either
+    /// size starts at once. An incomplete one starts when its wait is over, or earlier if it cannot grow because the backlog is
     /// full, or because the broker holds back the other messages for their keys.
     ///
     /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
@@ -399,13 +441,12 @@ impl Scheduler {
         let size = self.rules.batch_size;
         let has_key = || self.backlog.peek().is_some_and(|next| next.message.key().is_some());
         let is_settled = self.rules.order == Order::None || self.settling == 0;
-        match self.backlog.small_batch() {
-            Some(small) => small,
-            _ if ready >= size => size,
-            _ if self.are_keys_blocking && self.settling == 0 && has_key() => ready,
-            _ if is_settled && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
-            _ => 0,
-        }
+        let (count, limit) = self.backlog.small_batch().unwrap_or((ready.min(size), size));
+        let is_due = count == limit
+            || ready >= size
+            || self.are_keys_blocking && self.settling == 0 && has_key()
+            || is_settled && (self.cannot_grow() || self.batch_due(now).is_none());
+        if is_due { count } else { 0 }
     }
 
     /// Returns the time at which an incomplete batch starts, if that is after `now`.
@@ -429,6 +470,7 @@ impl Scheduler {
             releases: Releases::default(),
             isolator: Isolator::default(),
             has_retried: false,
+            retries_in_prefetch: 0,
             is_pausing: false,
             receiving: 0,
             running: 0,
@@ -450,6 +492,15 @@ impl Scheduler {
 
     pub(super) fn set_concurrency(&mut self, concurrency: usize) {
         self.rules.concurrency = concurrency;
+    }
+
+    /// Sets the concurrency limit of each route, before the first message arrives.
+    pub(super) fn limit_routes(&mut self, limits: &[Option<Concurrency>]) {
+        // If each delivery is an attempt, a message that is refused again and again would end as a dead letter.
+        let least_waiting = if self.rules.has_exact_attempts { 0 } else { usize::MAX };
+        let extend =
+            |limit: Concurrency| Concurrency { max_waiting: limit.max_waiting.max(least_waiting), ..limit };
+        self.backlog.limit_routes(&Vec::from_iter(limits.iter().map(|limit| limit.map(extend))));
     }
 
     pub(super) fn set_order(&mut self, order: Order) {
@@ -524,6 +575,7 @@ impl Scheduler {
         self.settling += batch.len();
         if let Some(first) = batch.first() {
             self.gate.finish(first.place.number, has_succeeded);
+            self.backlog.pass_route(&first.place);
         }
     }
 

@@ -52,6 +52,8 @@ pub(super) struct Settings {
     pub(super) routes: Option<Arc<Routes>>,
     /// `None` for the default mapping.
     pub(super) on_result: Option<OnResult>,
+    /// True if `on_result` would get a `Forward` that nothing has published.
+    pub(super) returns_forward: bool,
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
     pub(super) max_concurrent: usize,
     pub(super) rate_limit: Option<RateLimit>,
@@ -83,6 +85,7 @@ impl Settings {
             breakers: Vec::new(),
             routes: None,
             on_result: None,
+            returns_forward: false,
             on_event: Vec::new(),
             max_concurrent: 1,
             rate_limit: None,
@@ -129,7 +132,7 @@ impl Settings {
         tell_engine(&*self.source, rules.reader);
         // A stream without keys holds no backlog, so the limits of its program stay as they are.
         let sets_limits = !self.is_loop || rules.order != Order::None;
-        if sets_limits && !self.source.set_prefetch(rules.prefetch()) {
+        if sets_limits && !self.source.set_prefetch(rules.prefetch(0)) {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by.take());
@@ -149,6 +152,7 @@ impl Settings {
         let Self { rate_limit, drain_timeout, .. } = self;
         let (control, key_of) = self.connect();
         control.update(|state, _| {
+            state.scheduler.limit_routes(control.routes.as_ref().map_or(&[], |routes| &routes.limits));
             state.scheduler.rates.set_own(rate_limit);
             state.scheduler.rates.shared = SharedLimit::permits(&mut shared_limits);
         });
@@ -193,6 +197,10 @@ impl Settings {
             "the retry policy has a zero delay; use at least 1 ms".to_owned()
         } else if let Some(mistake) = self.routes.as_ref().and_then(|routes| routes.mistake()) {
             mistake.to_owned()
+        } else if self.returns_forward {
+            "the handler returns a `Forward`, whose messages would never be published; wrap the handler in \
+             `Forward::with(broker, handler)`"
+                .to_owned()
         } else if self.timeouts().any(|limit| limit.is_zero()) {
             "`timeout` is 0, so every handler call would time out; use at least 1 ms".to_owned()
         } else if self.idle_timeout.is_some_and(|timeout| timeout.is_zero()) {

@@ -10,6 +10,7 @@ use tokio::task::unconstrained;
 
 use super::control::Control;
 use super::in_flight::InFlight;
+use super::intake::follow_retries;
 use super::lifecycle::small_batch;
 use super::log::LOG;
 use super::report::{self, Settling};
@@ -114,6 +115,7 @@ pub(super) fn retry_in_place(control: &Control, mut in_flight: Box<InFlight>) {
             notes.retry = (!is_stored).then_some(retry);
         });
         state.delay(in_flight, due);
+        follow_retries(control, state);
         state.scheduler.key_that_blocks_partition().filter(|key| key.is_lasting(now)).map(ToString::to_string)
     });
     // The other partitions can go on, so the consumer may report no stall.

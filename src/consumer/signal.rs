@@ -14,21 +14,20 @@ use super::status::ShutdownReport;
 use crate::error::{Escaped, Result};
 use crate::precompiled::Precompiled;
 
-/// Waits until the process is asked to stop, by Ctrl-C or SIGTERM.
+/// Waits until the process is asked to stop, by Ctrl-C or SIGTERM. Pass it to [`run`](super::QueueConsumer::run), or to
+/// `take_until` of a stream.
 ///
 /// On Unix, once this future has been polled, these signals no longer end the process by themselves. So a second Ctrl-C has
 /// no effect.
 ///
 /// On Windows, it waits for Ctrl-C, Ctrl-Break, and the console's close and shutdown events. After these two events,
 /// Windows ends the process within about 5 s. Messages whose handlers are still running are then delivered again.
-pub async fn shutdown_signal() {
-    shutdown_signal_boxed().await;
-}
-
-/// Like a [`Precompiled`] future, but also `Sync`, because callers pass it to servers that may need that.
 #[inline(never)]
-fn shutdown_signal_boxed() -> Pin<Box<dyn Future<Output = ()> + Send + Sync>> {
-    Box::pin(wait_for_signal())
+#[must_use = "the signals are only awaited when this future is polled"]
+pub fn shutdown_signal() -> impl Future<Output = ()> + Unpin + Send + Sync {
+    // Like a `Precompiled` future, but also `Sync`, because callers pass it to servers that may need that.
+    let signal: Pin<Box<dyn Future<Output = ()> + Send + Sync>> = Box::pin(wait_for_signal());
+    signal
 }
 
 #[cfg(unix)]

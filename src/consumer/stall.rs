@@ -51,6 +51,8 @@ pub(super) struct Situation<'a> {
     pub(super) calls: &'a [RunningCall],
     /// A key whose retries in place hold up other messages.
     pub(super) failing_key: Option<&'a FailingKey>,
+    /// The number of failing keys that keep the consumer from receiving, and the name of the limit that they have filled.
+    pub(super) filled_limit: Option<(usize, &'static str)>,
     /// The queue of another consumer or stream, while this one waits for its suspect.
     pub(super) suspect_queue: Option<&'a str>,
 }
@@ -158,6 +160,13 @@ impl StallDetector {
         let lasting = self.obstacles(situation, now).find(|obstacle| is_long(obstacle.since, now));
         match self.halt(situation, now).or(lasting) {
             Some(Obstacle { reason, since, detail }) => {
+                let detail = match situation.filled_limit {
+                    Some((keys, limit)) => format!(
+                        "no further message is received, because {keys} keys are waiting for a retry, and their \
+                         messages have filled `{limit}`; {detail}"
+                    ),
+                    None => detail,
+                };
                 Progress::Stalled(Stall { reason, detail, lasted: now.saturating_duration_since(since) })
             }
             None if self.has_work => Progress::Working,

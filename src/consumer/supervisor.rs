@@ -110,7 +110,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         }
         if view.concurrency != concurrency {
             concurrency = view.concurrency;
-            control.read(|state| control.source.set_prefetch(state.scheduler.rules().prefetch()));
+            control.read(|state| control.source.set_prefetch(state.scheduler.prefetch()));
         }
         // Workers beyond a lowered limit stay, and are idle.
         while tasks.workers.len() < view.worker_tasks {

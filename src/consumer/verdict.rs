@@ -12,6 +12,9 @@ use crate::message::Message;
 use crate::source::crashes::PoisonIds;
 use crate::source::{Capabilities, Cause, Nack, Settlement, expiry, within_retention};
 
+/// The delay of a message that its route has no room for. Without one, it would return in front of the other kinds.
+const BUSY_ROUTE_DELAY: Duration = Duration::from_secs(1);
+
 /// The outcome of a message, and the settlement that follows from it.
 pub(super) struct Verdict {
     pub(super) outcome: Outcome,
@@ -35,6 +38,8 @@ pub(super) struct Policy<'a> {
     pub(super) broker: Capabilities,
     pub(super) poison_ids: &'a PoisonIds,
     pub(super) is_ready: bool,
+    /// True if the concurrency limit of the message's route allows no further one to wait.
+    pub(super) is_route_full: bool,
     /// The state of the circuit breakers that the consumer knows.
     pub(super) circuit: CircuitState,
     pub(super) now: SystemTime,
@@ -48,7 +53,7 @@ pub(super) struct Policy<'a> {
 ///
 /// An ack is final. A nack passes these rules, in this order:
 ///
-/// 1. While the service is known to be away, a failure uses no attempt, unless the program has decided on it.
+/// 1. While the service is known to be away or busy, a failure uses no attempt, unless the program has decided on it.
 /// 2. The retry policy gives a retry its delay, or dead-letters the message after its last attempt.
 /// 3. A message that an operator has named, or that would expire or be deleted before it is due, is dead-lettered.
 pub(super) fn decide(
@@ -76,7 +81,7 @@ pub(super) fn decide(
     Verdict { outcome, settlement: nack.into(), failure }
 }
 
-/// Returns the requeue that replaces a nack, if the service is known to be away, and the program has left the nack open.
+/// Returns the requeue that replaces a nack, if the service is known to be away or busy, and the program has left the nack open.
 fn wait_for_service(
     error: &HandlerError,
     chosen: &Nack,
@@ -89,10 +94,16 @@ fn wait_for_service(
         (HandlerError::RetryExhausted { .. } | HandlerError::CircuitOpen { .. }, _) => {
             *chosen == default_nack(error)
         }
+        (HandlerError::BackpressureReject | HandlerError::Dropped, _) => {
+            policy.is_route_full && *chosen == default_nack(error)
+        }
         _ => false,
     };
     match error {
         _ if !is_left_open => None,
+        HandlerError::BackpressureReject | HandlerError::Dropped if !matches!(chosen, Nack::Retry { .. }) => {
+            Some(Nack::requeue_after(BUSY_ROUTE_DELAY, chosen.cause().clone()))
+        }
         HandlerError::CircuitOpen { retry_after } => match policy.circuit {
             CircuitState::Closed => None,
             // Nothing starts until the circuit closes, which can be earlier than the error says.

@@ -115,7 +115,7 @@ impl Workers {
         let (queue, clock) = (Arc::clone(&control.queue), Arc::clone(&control.clock));
         let (shutdown, has_exact_attempts) = (control.shutdown.clone(), control.rules.has_exact_attempts);
         let consumer = Some(Arc::downgrade(&self.caller.control) as _);
-        let SourceState { group, broker, .. } = SourceState::of(&*control.source);
+        let SourceState { reader_name, broker, .. } = SourceState::of(&*control.source);
         let task = task::id();
         control.update(|state, _| state.worker_tasks.insert(task));
         let is_ack_left_to_handler =
@@ -126,7 +126,7 @@ impl Workers {
             control,
             origin: Arc::new(Origin {
                 queue,
-                group,
+                reader_name,
                 clock,
                 broker,
                 shutdown,

@@ -31,6 +31,10 @@ impl StreamDelivery {
         self.started.as_ref().map_or_else(|| unreachable!("the delivery is settled"), Started::message)
     }
 
+    pub(crate) fn queue(&self) -> &str {
+        self.feed.source().queue_name()
+    }
+
     /// Returns true for a retry, and for a message that was delivered before. See [`Message::redelivered`].
     pub fn redelivered(&self) -> bool {
         self.message().redelivered()

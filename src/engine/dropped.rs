@@ -7,7 +7,6 @@ use super::driver::Driver;
 use super::shared::{LOG, Shared};
 use crate::clock::tracked;
 use crate::error::{Chain, Escaped};
-use crate::source::last_step;
 
 /// The longest time for which dropping a source blocks its thread.
 const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
@@ -28,7 +27,8 @@ pub(super) fn close<D: Driver>(shared: &Arc<Shared<D>>) {
     let may_end_main =
         tokio::task::try_id().is_none() || has_served_loop && !shared.driver.facts().is_subscriber;
     if has_received && may_end_main {
-        last_step::run_and_wait(&runtime, BLOCKING_LIMIT, closing);
+        let last_steps = Arc::clone(&shared.watched.borrow().last_steps);
+        last_steps.run_and_wait(&runtime, BLOCKING_LIMIT, closing);
     } else {
         runtime.spawn(closing);
     }

@@ -108,7 +108,8 @@ impl BatchContext {
         &self.contexts
     }
 
-    /// Returns a token like that of [`Context::cancellation`]. One lost lease cancels it for the whole batch.
+    /// Returns a token like that of [`Context::cancellation`]. One lost lease cancels it for the whole batch, so all
+    /// its messages are then delivered again.
     pub fn cancellation(&self) -> &CancellationToken {
         if let Some(first) = self.contexts.first() {
             first.record().note_watched_token();

@@ -7,21 +7,44 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use super::HandlerError;
 use crate::clock::Asleep;
 
+/// The settings of a concurrency limit. A consumer also applies those of a route, before a message gets a worker.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Concurrency {
+    pub(crate) max: usize,
+    pub(crate) max_waiting: usize,
+    pub(crate) drops_oldest: bool,
+}
+
 /// Limits the number of calls at once, and the number of calls that wait.
 pub(super) struct Limit {
     permits: Semaphore,
+    max: usize,
     max_waiting: usize,
     line: Mutex<VecDeque<Arc<Notify>>>,
 }
 
 impl Limit {
     pub(super) fn new(max: usize, max_waiting: usize) -> Self {
-        let permits = Semaphore::new(max.clamp(1, Semaphore::MAX_PERMITS));
-        Self { permits, max_waiting, line: Mutex::default() }
+        let max = max.clamp(1, Semaphore::MAX_PERMITS);
+        Self { permits: Semaphore::new(max), max, max_waiting, line: Mutex::default() }
+    }
+
+    pub(super) fn settings(&self, drops_oldest: bool) -> Concurrency {
+        Concurrency { max: self.max, max_waiting: self.max_waiting, drops_oldest }
     }
 
     /// Waits for a permit. If the line is full, this call fails, or with `drop_oldest` the one that has waited longest.
-    pub(super) async fn enter(&self, drop_oldest: bool) -> Result<SemaphorePermit<'_>, HandlerError> {
+    ///
+    /// `is_refused` is true if that has already happened to this call in the line of its consumer.
+    pub(super) async fn enter(
+        &self,
+        drop_oldest: bool,
+        is_refused: bool,
+    ) -> Result<SemaphorePermit<'_>, HandlerError> {
+        if is_refused {
+            return Err(if drop_oldest { HandlerError::Dropped } else { HandlerError::BackpressureReject });
+        }
         if let Ok(permit) = self.permits.try_acquire() {
             return Ok(permit);
         }

@@ -30,8 +30,8 @@ pub struct Context {
 #[derive(Clone)]
 pub(crate) struct Origin {
     pub(crate) queue: Arc<str>,
-    /// The consumer group, unless it is the default one.
-    pub(crate) group: Option<Arc<str>>,
+    /// The [name](crate::source::SourceState::reader_name) of the group or the subscriber.
+    pub(crate) reader_name: Option<Arc<str>>,
     pub(crate) clock: Arc<dyn Clock>,
     /// The broker that has opened the source.
     pub(crate) broker: Option<Broker>,
@@ -83,7 +83,7 @@ impl Context {
     fn without_queue(transport: &'static str, message: Message, token: CancellationToken) -> Self {
         let origin = Origin {
             queue: "".into(),
-            group: None,
+            reader_name: None,
             clock: Arc::new(SystemClock),
             broker: None,
             shutdown: token.clone(),
@@ -147,9 +147,15 @@ impl Context {
         if has_expired(&self.message, queue, &**clock) { Err(HandlerError::Expired) } else { Ok(()) }
     }
 
-    /// Records that the handler may skip this message as a duplicate.
-    pub(crate) fn note_inbox(&self) {
-        self.record.has_inbox.store(true, std::sync::atomic::Ordering::Relaxed);
+    /// Returns true if the handler has asked for its token, and the consumer has cancelled that. Its result is then in doubt.
+    pub(super) fn may_have_given_up(&self) -> bool {
+        self.record.is_token_watched() && self.record.is_told_to_stop(&self.origin.shutdown)
+    }
+
+    /// Returns the context for a handler whose output is forwarded.
+    pub(super) fn before_forward(&self) -> Self {
+        let context = self.clone();
+        Self { message: context.message.before_forward(), ..context }
     }
 
     /// Returns the context for another call, which has a separate event and the same token.
@@ -163,8 +169,8 @@ impl Context {
         consumer.begin_forwarding(bytes).then(|| FreeWorker { consumer, bytes })
     }
 
-    pub(super) fn group(&self) -> Option<&str> {
-        self.origin.group.as_deref()
+    pub(super) fn reader(&self) -> Option<&str> {
+        self.origin.reader_name.as_deref()
     }
 
     pub(crate) fn record(&self) -> &Arc<Record> {
@@ -260,10 +266,13 @@ impl Context {
     /// Returns a token that is cancelled when the handler must stop.
     ///
     /// This happens when a shutdown takes too long, and when the broker takes the message back, as after a lost connection,
-    /// lease or partition. Return [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not
-    /// count as an attempt, except on SQS and NATS.
+    /// lease or partition.
     ///
-    /// **A [timeout](crate::QueueConsumer::timeout) cancels the token, too, but drops the handler at the same moment.** Its
+    /// If a handler has asked for its token, and returns after such a cancellation, its message is delivered again, even
+    /// after `Ok`: the consumer cannot tell whether the work is done. After a shutdown, this does not count as an attempt,
+    /// except on SQS and NATS. Cancelling the token yourself has no effect on the message.
+    ///
+    /// A [timeout](crate::QueueConsumer::timeout) cancels the token, too, but drops the handler at the same moment. Its
     /// code after `cancelled().await` then never runs. Clean up in a `Drop` implementation or, if the cleanup is async, do the
     /// work in a task. The retry does not wait for that task.
     ///

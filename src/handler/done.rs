@@ -2,7 +2,8 @@
 
 /// An output which means that the work is done, so that its message may be acked.
 ///
-/// A consumer without [`on_result`](crate::QueueConsumer::on_result) acks each `Ok`, and so does
+/// A consumer without [`on_result`](crate::QueueConsumer::on_result) acks each `Ok`, and so do
+/// [`default_on_result`](crate::consumer::default_on_result) and
 /// [`StreamDelivery::settle`](crate::deliveries::StreamDelivery::settle). They accept only these outputs, because others
 /// can hide a failure or work that never ran: a nested `Result`, a future, a [`Forward`](super::Forward), `false`, `None`.
 ///
@@ -34,7 +35,7 @@
     label = "the output must be `()`, an integer or a string, or implement `Done`",
     note = "for a nested `Result`, add the missing `?`; for a future or a task, add `.await`",
     note = "for a `Forward`, wrap the handler in `Forward::with(broker, handler)`",
-    note = "to choose the settlement by the output, add `on_result`",
+    note = "to choose the settlement by the output, match each value in `on_result`, and end with `Err(error) => default_on_error(error)`",
     note = "if this output is always a success, return `()` instead, or add `impl windlass::handler::Done for YourType {{}}`"
 )]
 pub trait Done {}

@@ -96,8 +96,8 @@ pub enum Outcome {
     /// why, such as `paused`, `lease_lost` or `too_many_deliveries`. If the settlement is an ack, a router has ignored the
     /// kind of the message.
     NotCalled,
-    /// The handler did not finish: it was dropped by a shutdown or by its caller, or it failed after a shutdown had
-    /// cancelled it.
+    /// The handler may not have finished: it was dropped by a shutdown or by its caller, or it returned after its
+    /// [token](super::Context::cancellation) was cancelled.
     Interrupted,
 }
 
@@ -128,8 +128,10 @@ pub(crate) struct Record {
     token: OnceLock<CancellationToken>,
     /// False if a router has called no handler, because the message has no route or no valid payload.
     pub(super) is_handled: AtomicBool,
-    /// True if the handler has asked an inbox for the key of its message.
-    pub(super) has_inbox: AtomicBool,
+    /// True if the consumer already holds as many messages for the route as its concurrency limit allows to wait.
+    pub(crate) is_line_full: bool,
+    /// True if the consumer has cancelled the token, because the broker has taken a message back.
+    is_revoked: AtomicBool,
     /// True if the program has asked for the token, in this call or in one that is forked from it.
     is_token_watched: AtomicBool,
     /// The record from which this one is forked.
@@ -153,7 +155,8 @@ impl Record {
             notes: OnceLock::new(),
             token: OnceLock::new(),
             is_handled: AtomicBool::new(true),
-            has_inbox: AtomicBool::new(false),
+            is_line_full: false,
+            is_revoked: AtomicBool::new(false),
             is_token_watched: AtomicBool::new(false),
             outer: None,
         }
@@ -199,6 +202,21 @@ impl Record {
 
     pub(crate) fn is_token_watched(&self) -> bool {
         self.is_token_watched.load(Ordering::Relaxed)
+    }
+
+    /// Cancels the token of a call that has lost a message. Returns false if that was done before.
+    pub(crate) fn revoke(&self, shutdown: &CancellationToken) -> bool {
+        let is_first = !self.is_revoked.swap(true, Ordering::SeqCst);
+        self.token(shutdown).cancel();
+        is_first
+    }
+
+    /// Returns true if the consumer has cancelled the token. A program can also cancel it, to end its own tasks.
+    pub(crate) fn is_told_to_stop(&self, shutdown: &CancellationToken) -> bool {
+        match &self.outer {
+            Some(outer) => outer.is_told_to_stop(shutdown),
+            None => self.is_revoked.load(Ordering::SeqCst) || shutdown.is_cancelled(),
+        }
     }
 
     pub(crate) fn is_handled(&self) -> bool {

@@ -1,14 +1,11 @@
 //! The messages that a handler returns, and the wrapper that gives them their ids.
 
+mod ids;
 mod pipeline;
 
-use std::collections::HashMap;
-use std::sync::Once;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use uuid::Uuid;
-
+use self::ids::Input;
 use self::pipeline::{Outgoing, Pipeline};
 use super::{Context, Handler, HandlerError, InnerHandler};
 use crate::broker::Broker;
@@ -17,9 +14,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::Queue;
 
-/// The namespace of derived message ids.
-const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d9);
-
 /// Messages that a handler returns, to be published before its own message is acked.
 ///
 /// Wrap the handler in [`Forward::with`].
@@ -27,13 +21,19 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d
 /// Each message inherits the [key](Message::with_key) of the handled message, unless it has its own. So a pipeline of
 /// [keyed queues](crate::guide::ordering#keyed-queues) keeps the order of each key.
 ///
-/// A crash at any moment can repeat messages, but never lose one. A repeated message has the same id if the handler
-/// returns its messages in the same order each time, and if the publisher of the handled message has set an id. Each
-/// [consumer group](crate::source::SourceOptions::group) derives different ids, so an inbox does not take the messages of
-/// two groups for duplicates.
+/// A crash at any moment can repeat messages, but never lose one. The next service can skip the repetitions with an
+/// [inbox](crate::inbox), because each message gets an id that is derived from these facts:
 ///
-/// A handler with an [inbox](crate::inbox) must use the `outbox` instead. After a crash between its commit and the publish,
-/// it would skip the next delivery, and return no messages.
+/// - the queue and the id of the handled message, which its publisher must have set
+/// - the reader: the [consumer group](crate::source::SourceOptions::group), or the subscriber of a topic
+/// - the destination
+/// - the id that you have [set](Message::with_id), or else the body and the headers
+///
+/// So if a payload differs from call to call, as with a timestamp, set an id. Several messages of one call never share the
+/// derived id, even if they are equal.
+///
+/// A handler with an inbox of its own needs the `outbox` instead, because it would skip the delivery that must repeat its
+/// messages. The inbox therefore returns an error in place of a key.
 ///
 /// ```
 /// # #[cfg(feature = "json")]
@@ -117,7 +117,7 @@ impl Forward {
         self
     }
 
-    /// Adds a message. Its id is replaced by one that is derived from the handled message.
+    /// Adds a message. Its id is replaced by a [derived one](Self).
     pub fn publish(self, queue: impl Into<String>, message: impl Into<Message>) -> Self {
         self.publish_after(queue, message, Duration::ZERO)
     }
@@ -150,10 +150,10 @@ impl Forward {
         Forwarding::new(broker, None, handler)
     }
 
-    /// Like [`with`](Self::with), but derives the ids from `scope` instead of the consumer group.
+    /// Like [`with`](Self::with), but derives the ids from `scope` instead of the reader.
     ///
-    /// It separates services that each get the same message without having a group: the subscribers of a topic, or the
-    /// readers of your own [`MessageSource`](crate::MessageSource).
+    /// The replicas of a service that each subscribe to a topic then forward the same ids, so an inbox keeps one message. Use
+    /// different scopes for services that each get the same message from your own [`MessageSource`](crate::MessageSource).
     pub fn with_scope<T: Send + 'static>(
         broker: Broker,
         scope: impl Into<String>,
@@ -167,66 +167,52 @@ struct Forwarding<H> {
     pipeline: Pipeline,
     scope: Option<String>,
     handler: H,
-    inbox_warning: Once,
 }
 
 impl<H> Forwarding<H> {
     fn new(broker: Broker, scope: Option<String>, handler: H) -> Self {
-        Self { pipeline: Pipeline::new(broker), scope, handler, inbox_warning: Once::new() }
+        Self { pipeline: Pipeline::new(broker), scope, handler }
     }
-
-    /// Gives each message its id, its key and its trace context.
-    fn prepare(&self, forward: Forward, context: &Context) -> Result<Vec<Outgoing>, HandlerError> {
-        if !forward.messages.is_empty() && context.record().has_inbox.load(Ordering::Relaxed) {
-            self.inbox_warning.call_once(|| warn_of_inbox(context.queue()));
-        }
-        let identity = context.message().identity();
-        let scope = self.scope.as_deref().or(context.group());
-        let mut positions = HashMap::<String, u32>::new();
-        let mut messages = Vec::with_capacity(forward.messages.len());
-        for (queue, message, delay) in forward.messages {
-            let message = message.map_err(HandlerError::invalid_output)?;
-            let position = positions.entry(queue.clone()).or_default();
-            *position += 1;
-            let mut source =
-                [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
-            source.extend(scope.into_iter().flat_map(|scope| ["\0", scope]));
-            let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
-            let message = message.with_derived_id(id, &identity).with_randomness_of(context.message());
-            let message = context.carry(message).or_key_of(context.message());
-            messages.push(Outgoing { queue, message, delay });
-        }
-        Ok(messages)
-    }
-}
-
-fn warn_of_inbox(queue: &str) {
-    tracing::warn!(
-        target: "windlass::consumer::worker", queue,
-        "a handler that uses an inbox cannot return `Forward`, because a crash after its commit would lose the \
-         forwarded messages; store them in an `Outbox` instead"
-    );
 }
 
 impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwarding<H> {
     type Output = ();
 
     async fn handle(&self, payload: T, context: Context) -> Result<(), HandlerError> {
-        let forward = self.handler.handle_owned(payload, context.clone()).await?;
-        self.pipeline.publish(self.prepare(forward, &context)?).await.map_err(classify)
+        let forward = self.handler.handle_owned(payload, context.before_forward()).await?;
+        let messages = prepare(forward, self.scope.as_deref(), &context)?;
+        self.pipeline.publish(messages, &context).await.map_err(classify)
     }
 
     async fn handle_outermost(&self, payload: T, context: Context) -> Result<(), HandlerError> {
-        let forward = self.handler.handle_owned(payload, context.clone()).await?;
-        self.pipeline
-            .publish_without_worker(self.prepare(forward, &context)?, &context)
-            .await
-            .map_err(classify)
+        let forward = self.handler.handle_owned(payload, context.before_forward()).await?;
+        let messages = prepare(forward, self.scope.as_deref(), &context)?;
+        self.pipeline.publish_without_worker(messages, &context).await.map_err(classify)
     }
 
     fn inner_handler(&self) -> Option<InnerHandler<'_>> {
         Some(InnerHandler::new(&self.handler))
     }
+}
+
+/// Gives each message its id, its key and its trace context.
+fn prepare(forward: Forward, scope: Option<&str>, context: &Context) -> Result<Vec<Outgoing>, HandlerError> {
+    // A partial result could take the id of the complete one.
+    if context.may_have_given_up() {
+        return Err(HandlerError::NotRunning);
+    }
+    let mut messages = Vec::with_capacity(forward.messages.len());
+    for (queue, message, delay) in forward.messages {
+        messages.push(Outgoing { queue, message: message.map_err(HandlerError::invalid_output)?, delay });
+    }
+    let (cause, identity) = (context.message(), context.message().identity());
+    let input = Input { queue: context.queue(), reader: scope.or(context.reader()), id: cause.id() };
+    let ids = ids::derive(&input, &messages);
+    let prepared = messages.into_iter().zip(ids).map(|(outgoing, id)| {
+        let message = outgoing.message.with_derived_id(id.to_string(), &identity).with_randomness_of(cause);
+        Outgoing { message: context.carry(message).or_key_of(cause), ..outgoing }
+    });
+    Ok(prepared.collect())
 }
 
 fn classify(error: Error) -> HandlerError {

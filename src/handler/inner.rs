@@ -3,12 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::{CircuitBreaker, Handler, Routes};
+use super::{CircuitBreaker, Concurrency, Handler, Routes};
 
 /// The facts that a consumer needs about a wrapped handler. See [`Handler::inner_handler`].
 pub struct InnerHandler<'a> {
     pub(super) name: &'a str,
     pub(super) circuit_breakers: Vec<CircuitBreaker>,
+    pub(super) concurrency_limit: Option<Concurrency>,
     pub(super) routes: Option<Arc<Routes>>,
 }
 
@@ -18,6 +19,7 @@ impl<'a> InnerHandler<'a> {
         Self {
             name: handler.handler_name(),
             circuit_breakers: handler.circuit_breakers(),
+            concurrency_limit: handler.concurrency_limit(),
             routes: handler.routes(),
         }
     }

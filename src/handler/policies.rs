@@ -3,7 +3,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::concurrency::Limit;
+use super::concurrency::{Concurrency, Limit};
 use super::event::{CallEvent, Observer, Outcome, emit};
 use super::guard::{caught, guarded};
 use super::{CircuitBreaker, Context, Handler, HandlerError, InnerHandler};
@@ -132,7 +132,8 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         let _permit = match &self.limit {
             Some(limit) => {
                 context.record().begin_wait(context.clock().now());
-                let permit = context.token().run_until_cancelled(limit.enter(self.drop_oldest)).await;
+                let entering = limit.enter(self.drop_oldest, context.record().is_line_full);
+                let permit = context.token().run_until_cancelled(entering).await;
                 context.record().end_wait(context.clock().now());
                 Some(permit.ok_or(HandlerError::NotRunning)??)
             }
@@ -229,6 +230,9 @@ impl<H, T: 'static> WithPolicies<H, T> {
 
     /// Allows at most `max` calls at once, and `max_waiting` calls that wait. Further calls fail with
     /// `BackpressureReject`.
+    ///
+    /// If this handler is a route of the consumer's router, its messages wait without occupying a worker, so the other kinds
+    /// [go on](crate::guide::concurrency#limit-one-kind-of-message).
     pub fn concurrency(mut self, max: usize, max_waiting: usize) -> Self {
         self.limit = Some(Limit::new(max, max_waiting));
         self
@@ -266,7 +270,8 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
             outcome: Outcome::Interrupted,
         });
         let result = self.apply(payload, &context).await;
-        if let Some(observed) = &mut observed {
+        if let Some(observed) = observed.as_mut().filter(|_| result.is_err() || !context.may_have_given_up())
+        {
             observed.outcome = Outcome::of(&result);
         }
         result
@@ -275,6 +280,11 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         let inner = self.handler.circuit_breakers();
         self.breaker.iter().cloned().chain(inner).collect()
+    }
+
+    fn concurrency_limit(&self) -> Option<Concurrency> {
+        let own = self.limit.as_ref().map(|limit| limit.settings(self.drop_oldest));
+        own.or_else(|| self.handler.concurrency_limit())
     }
 
     fn handler_name(&self) -> &str {

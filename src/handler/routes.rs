@@ -11,6 +11,7 @@ use std::sync::Arc;
 #[cfg(feature = "json")]
 use rustc_hash::FxHashMap;
 
+use super::concurrency::Concurrency;
 use super::guard::caught;
 use super::route_policy::RoutePolicy;
 use crate::message::Message;
@@ -45,6 +46,8 @@ pub struct Routes {
     kinds: Vec<Arc<str>>,
     /// The name of the handler of each route from 0. That route has one if there is a fallback.
     handlers: Vec<Option<Arc<str>>>,
+    /// The concurrency limit of each route from 0.
+    pub(crate) limits: Vec<Option<Concurrency>>,
     /// The policies of all routes, also of nested routers. Only for checks at the start, because each call notes its own.
     pub(crate) policies: Vec<Arc<RoutePolicy>>,
     /// The reason why a consumer must not start.
@@ -68,13 +71,14 @@ impl Routes {
             numbers: FxHashMap::default(),
             kinds: Vec::new(),
             handlers: vec![None],
+            limits: vec![None],
             policies: Vec::new(),
             mistake: None,
             missing_kind: None,
         }
     }
 
-    pub(crate) fn add(&mut self, kind: Arc<str>, handler: &str) {
+    pub(crate) fn add(&mut self, kind: Arc<str>, handler: &str, limit: Option<Concurrency>) {
         if self.numbers.insert(Arc::clone(&kind), self.handlers.len()).is_some() {
             self.mistake = Some(format!("the router has two routes for the kind {kind:?}; remove one"));
         }
@@ -87,10 +91,12 @@ impl Routes {
         }
         self.kinds.push(kind);
         self.handlers.push(Some(handler.into()));
+        self.limits.push(limit);
     }
 
-    pub(crate) fn set_fallback(&mut self, handler: &str) {
+    pub(crate) fn set_fallback(&mut self, handler: &str, limit: Option<Concurrency>) {
         self.handlers[Self::OTHER] = Some(handler.into());
+        self.limits[Self::OTHER] = limit;
     }
 
     /// Returns the route of a kind, if it has one.

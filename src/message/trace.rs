@@ -35,8 +35,8 @@ mod otel {
 pub use otel::{Propagation, RawContext};
 pub(crate) use otel::{current, set_sender};
 
-const TRACE_PARENT: &str = "traceparent";
-const TRACE_STATE: &str = "tracestate";
+pub(super) const TRACE_PARENT: &str = "traceparent";
+pub(super) const TRACE_STATE: &str = "tracestate";
 
 /// The longest string in a property of AMQP 0-9-1, in bytes.
 const LONGEST_PROPERTY: usize = 255;

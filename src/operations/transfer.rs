@@ -38,7 +38,7 @@ use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
 use futures::{SinkExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::{Broker, Copying};
+use crate::broker::{Admission, Broker, Copying};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -403,7 +403,8 @@ impl Transfer {
                 Either::Right(ready(Outcome::Failed(error.with_context("message", message.id()), receipt)))
             }
         };
-        let copies = self.to.publish_stream(&self.destination, deliveries.map(split), MAX_UNSETTLED, None);
+        let admission = Admission::new(&self.to, &self.destination, MAX_UNSETTLED);
+        let copies = self.to.publish_stream(admission, deliveries.map(split), None);
         let keeper = BackgroundKeeper::new(Arc::clone(&round.source));
         let (mut outcomes, mut held, mut result) =
             (copies.map(ack).buffered(MAX_UNSETTLED), Vec::new(), Ok(()));

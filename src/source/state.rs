@@ -5,11 +5,14 @@ use std::time::Instant;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+use uuid::Uuid;
 
+use super::last_step::LastSteps;
 use super::{
     Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryInPlace, RetryLimits,
 };
 use crate::broker::{Broker, QueueStats};
+use crate::clock::Clock;
 use crate::error::Result;
 use crate::message::Message;
 
@@ -43,9 +46,11 @@ pub struct SourceState {
 
     // The broker that opens the source sets these, before the first `receive`.
     pub(crate) broker: Option<Broker>,
-    /// `None` for the default group.
-    pub(crate) group: Option<Arc<str>>,
+    /// Tells apart the readers that each get every message: a consumer group, or a subscriber. `None` for the default group.
+    pub(crate) reader_name: Option<Arc<str>>,
     pub(crate) discards_dead_letters: bool,
+    /// Shared by all sources of the broker.
+    pub(crate) last_steps: Arc<LastSteps>,
     pub(crate) read_stats: Option<ReadStats>,
 }
 
@@ -81,7 +86,8 @@ impl SourceState {
             dead_letter_destination: Arc::new(|_| Destination::Unknown),
             handler_name: None,
             broker: None,
-            group: None,
+            reader_name: None,
+            last_steps: Arc::default(),
             discards_dead_letters: false,
             read_stats: None,
         }
@@ -105,7 +111,15 @@ impl SourceState {
     }
 
     pub(crate) fn set_group(&mut self, group: &str) {
-        self.group = (group != DEFAULT_GROUP).then(|| group.into());
+        self.reader_name = (group != DEFAULT_GROUP).then(|| group.into());
+    }
+
+    /// Gives a subscriber a name of its own. Its messages end with it, so no later source needs the same one.
+    pub(crate) fn name_subscriber(&mut self, clock: &dyn Clock) {
+        // A test gets the same name in each run.
+        let name =
+            clock.next_jitter_seed().map_or_else(|| Uuid::new_v4().to_string(), |number| number.to_string());
+        self.reader_name = Some(format!("subscriber {name}").into());
     }
 }
 

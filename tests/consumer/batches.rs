@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use windlass::clock::Clock;
 use windlass::consumer::RetryPolicy;
 use windlass::handler::{BatchHandler, BatchResult, CircuitBreaker, CircuitState};
 use windlass::{BatchConsumer, BatchContext, ErrorKind, HandlerError, Message};
@@ -144,9 +145,7 @@ async fn a_message_that_fails_its_batches_is_dead_lettered_alone() {
         let insert =
             |numbers: &[u32]| if numbers.contains(&150) { Err("a constraint is violated") } else { Ok(()) };
         let _consumer = batches.consumer(MILLI, insert).retry_policy(policy).start().unwrap();
-        batches.sizes_after(secs(4)).await;
-        assert_eq!(batches.ended().0, 299);
-        batches.sizes_after(secs(4)).await;
+        batches.sizes_after(secs(8)).await;
         assert_eq!(batches.ended(), (299, 1));
     }
 }
@@ -259,7 +258,33 @@ async fn the_jitter_does_not_split_a_batch_that_has_failed() {
     let batches = Batches::new(0..100);
     let consumer = batches.consumer(MILLI, |_| Err::<(), _>("down")).retry_policy(RetryPolicy::default());
     let _consumer = consumer.start().unwrap();
-    assert_eq!(batches.sizes_after(secs(2)).await, [[100].as_slice(), &[10; 10]].concat());
+    assert_eq!(batches.sizes_after(secs(6)).await, [[100; 2].as_slice(), &[10; 10]].concat());
+}
+
+#[tokio::test]
+async fn a_short_outage_costs_few_inserts() {
+    for (outage, most) in [(MILLI * 500, 4), (MILLI * 1_200, 24), (secs(10), 224)] {
+        let batches = Batches::new(0..4_000);
+        let (clock, began) = (batches.bench.clock.clone(), batches.bench.clock.now());
+        let insert = move |_: &[u32]| if clock.now() - began < outage { Err("down") } else { Ok(()) };
+        let consumer = batches.consumer(MILLI, insert).retry_policy(RetryPolicy::default());
+        let _consumer = consumer.max_batch_size(2_000).start().unwrap();
+        let sizes = batches.sizes_after(secs(30)).await;
+        assert!(sizes.len() <= most && batches.ended() == (4_000, 0), "{outage:?}: {sizes:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_bad_message_among_2000_ends_alone_with_the_default_retries() {
+    let batches = Batches::new(0..2_000);
+    let insert =
+        |numbers: &[u32]| if numbers.contains(&777) { Err("a constraint is violated") } else { Ok(()) };
+    let consumer = batches.consumer(MILLI, insert).retry_policy(RetryPolicy::default());
+    let _consumer = consumer.max_batch_size(2_000).start().unwrap();
+    let expected = [&[2_000; 2][..], &[200; 10], &[20; 10], &[2; 10], &[1; 2]].concat();
+    assert_eq!((batches.sizes_after(secs(400)).await, batches.ended()), (expected, (1_999, 0)));
+    batches.sizes_after(Duration::from_hours(25)).await;
+    assert_eq!(batches.ended(), (1_999, 1));
 }
 
 fn padded(number: u32) -> Message {

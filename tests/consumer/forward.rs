@@ -9,7 +9,7 @@ use windlass::consumer::{Journal, default_on_result};
 use windlass::handler::Forward;
 use windlass::inbox::Inbox;
 use windlass::memory::{MemoryBroker, Operation};
-use windlass::source::{DeadLetter, SourceOptions};
+use windlass::source::{DeadLetter, Settlement, SourceOptions};
 use windlass::{ConsumerHandle, Context, Error, ErrorKind, HandlerError, Message, Queue, QueueConsumer};
 
 use crate::support::short_retries;
@@ -186,4 +186,12 @@ async fn the_default_group_derives_the_ids_of_a_source_without_a_group() {
         ids(SourceOptions::default().with_group("windlass")).await,
         ids(SourceOptions::default()).await
     );
+}
+
+#[tokio::test]
+async fn a_forward_that_only_on_result_would_get_is_refused() {
+    let source = MemoryBroker::new().queue("orders").source();
+    let consumer = QueueConsumer::with_codec(source, Raw, pack).on_result(|_, _| Settlement::Ack);
+    let error = consumer.start().unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("`Forward::with("), "{error}");
 }

@@ -1,18 +1,22 @@
 //! The keys of an inbox, also of forwarded messages.
 
 use std::collections::HashSet;
+use std::future::ready;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use tokio_util::sync::CancellationToken;
 use windlass::codec::Raw;
-use windlass::handler::{Forward, Handler};
+use windlass::handler::{Forward, Handler, WithState};
 use windlass::inbox::Inbox;
 use windlass::memory::MemoryBroker;
 use windlass::source::DeadLetter;
-use windlass::{Context, HandlerError, Message, QueueConsumer};
+use windlass::{Broker, Context, HandlerError, Message, QueueConsumer, Router};
 
-use crate::support::{Logs, log_to};
+use crate::bench::secs;
+use crate::workload::Workload;
 
 const INBOX: Inbox = Inbox::new("billing");
 
@@ -62,10 +66,12 @@ fn a_key_depends_on_the_name_the_queue_and_the_id_alone() {
         ("ab", "", "c"),
         ("a", "", "bc"),
     ];
-    let keys = parts.map(|(name, queue, id)| Inbox::new("").named(name).custom_key(queue, id).unwrap());
+    let keys = parts.map(|(name, queue, id)| {
+        Inbox::new("").named(name).custom_key(&(queue, &Message::new("")), id).unwrap()
+    });
     assert_eq!(HashSet::from(keys).len(), parts.len());
     let again = Message::new("sent again, with another time").with_id("7").with_attempt(2);
-    assert_eq!(key(&again), INBOX.custom_key("orders", 7).ok());
+    assert_eq!(key(&again), INBOX.custom_key(&("orders", &Message::new("")), 7).ok());
 }
 
 #[test]
@@ -73,8 +79,8 @@ fn a_key_that_would_skip_new_messages_or_no_duplicate_is_refused() {
     let refusals = [
         (INBOX.message_key("orders", &Message::new("").with_id("")), "published without an id"),
         (INBOX.key(&Context::for_request("http")), "custom_key"),
-        (INBOX.custom_key("orders", ""), "is empty"),
-        (INBOX.retention(Duration::ZERO).custom_key("orders", 7), "the retention is 0"),
+        (INBOX.custom_key(&("orders", &Message::new("")), ""), "is empty"),
+        (INBOX.retention(Duration::ZERO).custom_key(&("orders", &Message::new("")), 7), "the retention is 0"),
     ];
     for (result, text) in refusals {
         assert!(
@@ -118,26 +124,53 @@ async fn scopes_give_services_their_own_ids() {
 }
 
 #[tokio::test]
-async fn a_handler_with_an_inbox_that_forwards_causes_one_warning() {
-    let pack = async |item: Bytes, context: Context| {
-        let own = context.clone();
-        match &item[..] {
-            b"key" => INBOX.key(&context)?,
-            b"key in another task" => tokio::spawn(async move { INBOX.key(&own) }).await.unwrap()?,
-            _ => String::new(),
+async fn a_handler_that_forwards_gets_no_key_and_keeps_its_messages() {
+    type Key = fn(&Context) -> Result<String, HandlerError>;
+    let keys: [Key; 4] = [
+        |context| INBOX.key(context),
+        |context| INBOX.custom_key(context, 7),
+        |context| INBOX.message_key("orders", context.message()),
+        |context| INBOX.custom_key(&("shop", context.message()), 7),
+    ];
+    for key in keys {
+        let (work, charges) = (Workload::like("rabbitmq"), Arc::new(Mutex::new(HashSet::new())));
+        work.publish(10);
+        let committed = Arc::clone(&charges);
+        let charge = move |_: Bytes, context: Context| {
+            let is_new = key(&context).map(|key| committed.lock().unwrap().insert(key));
+            ready(is_new.map(|is_new| {
+                if is_new { Forward::new().publish("receipts", "paid") } else { Forward::new() }
+            }))
         };
-        pack((), context).await
-    };
-    for key in ["key", "key in another task"] {
-        let (memory, logs) = (MemoryBroker::new(), Logs::default());
-        let (_guard, orders, _parcels) =
-            (log_to(logs.clone()), memory.queue("orders"), memory.queue("parcels"));
-        let pack = Forward::with(memory.broker(), pack);
-        let _consumer = QueueConsumer::with_codec(orders.source(), Raw, pack).start().unwrap();
-        for (acked, item, warnings) in [(1, "no inbox", 0), (2, key, 1), (3, key, 1)] {
-            orders.publish(item);
-            orders.until(|orders| orders.acked() == acked).await.unwrap();
-            assert_eq!(logs.count("store them in an `Outbox`"), warnings, "{item}");
-        }
+        let charge = Forward::with(work.memory.broker(), charge);
+        let _consumer = QueueConsumer::with_codec(work.queue.source(), Raw, charge).start().unwrap();
+        work.clock.advance(secs(2)).await;
+        work.memory.queue("receipts");
+        work.clock.advance(secs(600)).await;
+        assert_eq!((charges.lock().unwrap().len(), work.queue.stats().delayed), (0, Some(10)));
+        assert_ne!(work.warnings_with("store the messages in an `Outbox` instead").len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn other_routes_and_the_next_service_get_their_keys() {
+    let memory = MemoryBroker::new();
+    let (orders, copies, broker) = (memory.queue("orders"), memory.queue("copies"), memory.broker());
+    let charge = async |(): (), context: Context| INBOX.custom_key(&context, 7).map(drop);
+    let copy = WithState::new(broker.clone(), async |broker: Broker, (): (), context: Context| {
+        broker.publish("copies", context.message().clone()).await?;
+        anyhow::Ok(Forward::new().publish("copies", context.message().clone()))
+    });
+    let router = Router::new().route("charge", charge).route("copy", Forward::with(broker, copy));
+    let _consumer = QueueConsumer::new(orders.source(), router).start().unwrap();
+    ["charge", "copy"].into_iter().for_each(|kind| orders.publish(Message::new("null").with_kind(kind)));
+    orders.until(|orders| orders.acked() == 2).await.unwrap();
+
+    let mut deliveries = copies.source().deliveries();
+    for _ in 0..2 {
+        let delivery = deliveries.try_next().await.unwrap().unwrap();
+        let by_hand = INBOX.custom_key(&("copies", &Message::new("")), 7);
+        assert_eq!(INBOX.custom_key(&delivery, 7).unwrap(), by_hand.unwrap());
+        delivery.ack().await.unwrap();
     }
 }

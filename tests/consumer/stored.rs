@@ -30,21 +30,22 @@ fn ids(memory: &MemoryBroker, queue: &str) -> Vec<String> {
     memory.queue(queue).messages().iter().map(|message| message.id().into()).collect()
 }
 
+/// Formats 2 to 7 derived other ids, from the position. A retry that changes its release so repeats a message, and skips none.
 #[tokio::test]
-async fn forwarded_messages_have_the_ids_of_format_2() {
+async fn forwarded_messages_have_the_ids_of_format_8() {
     let memory = forward(order()).await;
     assert_eq!(
         ids(&memory, "parcels"),
-        ["4d3814ea-109e-5077-ac00-07c529f5d349", "1705b344-7182-5c19-b121-cae86078c1b9"]
+        ["b458822e-bc94-5122-a657-459d2032b47a", "e6f2861e-6b5f-571d-8f71-40db014dac8d"]
     );
-    assert_eq!(ids(&memory, "letters"), ["abc6adc6-c6eb-5326-b9c0-01e76a30d8d2"]);
+    assert_eq!(ids(&memory, "letters"), ["2a39cf69-2d08-586f-a289-9443e1c860da"]);
 }
 
 /// Format 1 derived its ids from the name of a worker. `Forward` has no such name, so it can only read these ids.
 #[tokio::test]
 async fn a_message_that_format_1_has_forwarded_is_forwarded_again() {
     let memory = forward(order().with_id("bd910eef-5eed-519f-8cf4-9649aa8fdcaf")).await;
-    assert_eq!(ids(&memory, "letters"), ["832ad6b7-7667-54d0-a98b-245c654463d3"]);
+    assert_eq!(ids(&memory, "letters"), ["82e32595-4d0e-5dce-bdb4-4d2e688dcf99"]);
 }
 
 #[tokio::test]

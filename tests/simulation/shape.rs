@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, RetryPolicy, default_on_result};
 use windlass::crash_test::__private::Random;
-use windlass::handler::{BatchResult, CircuitBreaker, Handler};
+use windlass::handler::{BatchResult, CircuitBreaker, Handler, WithPolicies};
 use windlass::source::Settlement;
 use windlass::{
     BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer, Router,
@@ -24,11 +24,12 @@ pub(crate) trait Program: Send + Sync + 'static {
     }
 }
 
-/// Returns a router that spreads the messages over two routes by their ids.
+/// Returns a router that spreads the messages over two routes by their ids. One has a concurrency limit.
 pub(crate) fn two_routes(handler: impl Handler<Bytes, Output = ()>) -> Router {
     let handler = Arc::new(handler);
     let router = Router::by(|message| Some((message.id().bytes().last()? % 2).to_string()));
-    router.route_with_codec("0", Raw, Arc::clone(&handler)).route_with_codec("1", Raw, handler)
+    let limited = WithPolicies::new(Arc::clone(&handler)).concurrency(3, usize::MAX);
+    router.route_with_codec("0", Raw, limited).route_with_codec("1", Raw, handler)
 }
 
 #[derive(Debug)]

@@ -3,9 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use rusqlite::{Connection, Transaction};
-use windlass::consumer::default_on_result;
 use windlass::crash_test::{CrashTest, Queues, point};
-use windlass::handler::{Forward, WithState};
+use windlass::handler::WithState;
 use windlass::inbox::Inbox;
 use windlass::{Broker, Context, QueueConsumer};
 
@@ -61,24 +60,24 @@ async fn handle(database: Database, cents: i64, context: Context) -> anyhow::Res
 
 fn one_payment(charge: Charge) -> CrashTest<Database> {
     let serve = async |broker: Broker, database| {
-        QueueConsumer::new(broker.source("payments").await?, WithState::new(database, handle))
-            .on_result(|result, _| default_on_result(result))
-            .start()
+        let handler = async |database, cents, context| handle(database, cents, context).await.map(drop);
+        QueueConsumer::new(broker.source("payments").await?, WithState::new(database, handler)).start()
     };
     CrashTest::new(async move || Database::new(charge), serve)
         .seeds(sized(10, 100))
         .publish("payments", "250")
 }
 
-async fn handle_and_forward(database: Database, cents: i64, context: Context) -> anyhow::Result<Forward> {
-    let is_new = handle(database, cents, context).await?;
-    Ok(if is_new { Forward::new().publish("receipts", "paid") } else { Forward::new() })
-}
-
-fn one_forwarded_payment(charge: Charge) -> CrashTest<Database> {
-    let serve = async |broker: Broker, database| {
-        let handler = Forward::with(broker.clone(), WithState::new(database, handle_and_forward));
-        QueueConsumer::new(broker.source("payments").await?, handler).start()
+fn one_payment_with_a_late_receipt(charge: Charge) -> CrashTest<Database> {
+    let handler = async |(database, broker): (Database, Broker), cents, context| {
+        if handle(database, cents, context).await? {
+            broker.publish("receipts", "paid").await?;
+        }
+        anyhow::Ok(())
+    };
+    let serve = async move |broker: Broker, database| {
+        QueueConsumer::new(broker.source("payments").await?, WithState::new((database, broker), handler))
+            .start()
     };
     CrashTest::new(async move || Database::new(charge), serve)
         .seeds(sized(10, 100))
@@ -126,9 +125,10 @@ mod with_inbox {
     }
 
     #[tokio::test]
-    async fn a_crash_loses_a_forwarded_receipt() {
+    async fn a_crash_loses_a_receipt_that_is_published_after_the_commit() {
         let has_receipt = async |_, queues: super::Queues| assert!(!queues.messages("receipts").is_empty());
-        let failure = super::one_forwarded_payment(charge).try_check(has_receipt).await.unwrap_err();
+        let failure =
+            super::one_payment_with_a_late_receipt(charge).try_check(has_receipt).await.unwrap_err();
         assert_eq!(failure.faults().len(), 1, "{failure}");
         assert!(super::GUIDE.contains(&failure.faults()[0]), "{failure}");
     }

@@ -24,7 +24,10 @@ fn create() -> File {
 }
 
 fn is_new(connection: &Connection, inbox: &Inbox, id: u32) -> bool {
-    connection.execute(Inbox::SQLITE, [inbox.custom_key("orders", id).unwrap()]).unwrap() == 1
+    connection
+        .execute(Inbox::SQLITE, [inbox.custom_key(&("orders", &Message::new("")), id).unwrap()])
+        .unwrap()
+        == 1
 }
 
 #[test]

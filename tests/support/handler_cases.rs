@@ -43,6 +43,7 @@ macro_rules! handler_tests {
                 a_job_stops_when_idle_and_later_runs_get_its_retry: $broker,
                 long_retries_outlast_an_outage_a_deploy_and_a_broken_replica: $broker,
                 one_worker_forwards_in_order: $broker,
+                healthy_keys_pass_more_retries_than_the_prefetch: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -277,4 +278,20 @@ pub async fn long_retries_outlast_an_outage_a_deploy_and_a_broken_replica(broker
     replicas.deploy().await;
     replicas.break_one().await;
     replicas.finish().await;
+}
+
+pub async fn healthy_keys_pass_more_retries_than_the_prefetch(broker: &Broker) {
+    const FAILING: usize = 2_200;
+    let queue = "handlers-failing-keys";
+    broker.create_queue(queue).await.unwrap();
+    // With one key, the messages share a partition.
+    let messages = (0..FAILING + 100).map(|number| Message::new(number.to_string()).with_key("one"));
+    broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    let book = async |number: usize, _: Context| if number < FAILING { Err("down") } else { Ok(()) };
+    let consumer = QueueConsumer::new(broker.source(queue).await.unwrap(), book).max_concurrent(16);
+    let consumer =
+        consumer.ordered_by_payload(|number| *number).retry_policy(RetryPolicy::delays([SECOND * 600]));
+    let consumer = consumer.start().unwrap();
+    until("the healthy keys are done", async || consumer.stats().acked == 100).await;
+    assert_eq!(bounded("the consumer stops", consumer.stop()).await.stats.dead_lettered, 0);
 }

@@ -4,7 +4,7 @@
 mod postgres;
 mod sqlite;
 
-use uuid::Uuid;
+use windlass::Message;
 use windlass::inbox::Inbox;
 
 use crate::meter::Measurement;
@@ -64,7 +64,7 @@ async fn compare(stage: &Stage<'_>, shop: impl Shop) {
 
 /// Returns the key of a new message.
 fn new_key() -> String {
-    Inbox::new("bench").custom_key("orders", Uuid::new_v4()).unwrap()
+    Inbox::new("bench").message_key("orders", &Message::new("")).unwrap()
 }
 
 /// Returns the account of an order.

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
@@ -15,14 +14,11 @@ use crate::consumer::settings::Settings;
 use crate::error::Caught;
 use crate::message::Message;
 use crate::source::{
-    Background, Drops, MessageSource, Nack, Reader, Settlement, expiry, innermost, key_facts, last_step,
-    settle, tell_engine,
+    Background, Drops, MessageSource, Nack, Reader, Settlement, SourceState, expiry, innermost, key_facts,
+    last_step, settle, tell_engine,
 };
 
 const LOG: &str = "windlass::deliveries";
-
-/// The longest time for which dropping a stream waits for its settlements. It includes an engine's last try to connect.
-const LAST_SETTLEMENTS: Duration = Duration::from_secs(10);
 
 /// The state that a stream shares with its deliveries.
 pub(crate) struct Feed {
@@ -84,15 +80,12 @@ impl Feed {
         self.control.set_mode(Mode::Stopping);
         self.unconfirmed.close();
         let Some(runtime) = self.runtime.get().filter(|_| !self.unconfirmed.is_empty()) else { return };
-        let unconfirmed = self.unconfirmed.clone();
-        last_step::run_and_wait(runtime, LAST_SETTLEMENTS, async move { unconfirmed.wait().await });
-        if !self.unconfirmed.is_empty() {
-            tracing::warn!(
-                target: LOG, queue = &*self.control.queue,
-                "a stream was dropped before the broker confirmed its last settlements; if the program exits \
-                 now, their messages may be redelivered and handled again"
-            );
-        }
+        let last = LastSettlements {
+            queue: Arc::clone(&self.control.queue),
+            unconfirmed: self.unconfirmed.clone(),
+            are_answered: false,
+        };
+        SourceState::of(self.source()).last_steps.run_and_wait(runtime, last_step::LONGEST_WAIT, last.wait());
     }
 
     pub(crate) fn has_expired(&self, started: &Started) -> bool {
@@ -116,6 +109,32 @@ impl Drop for Feed {
         } else {
             let requeue = Nack::requeue_now("released").into();
             receipts.into_iter().for_each(|receipt| drop(settle(self.source(), Some(receipt), &requeue)));
+        }
+    }
+}
+
+/// The settlements of a stream that has ended. Warns if the runtime shuts down before the broker has answered them.
+struct LastSettlements {
+    queue: Arc<str>,
+    unconfirmed: TaskTracker,
+    are_answered: bool,
+}
+
+impl LastSettlements {
+    async fn wait(mut self) {
+        self.unconfirmed.wait().await;
+        self.are_answered = true;
+    }
+}
+
+impl Drop for LastSettlements {
+    fn drop(&mut self) {
+        if !self.are_answered {
+            tracing::warn!(
+                target: LOG, queue = &*self.queue,
+                "the program has ended before the broker confirmed the last settlements of a stream, so their \
+                 messages may be redelivered and handled again"
+            );
         }
     }
 }

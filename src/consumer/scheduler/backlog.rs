@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use crate::consumer::in_flight::{InFlight, Place};
+use super::route_lines::RouteLines;
+use crate::consumer::in_flight::{InFlight, Place, RouteTurn};
 use crate::consumer::stall::{FailingKey, Streak};
+use crate::handler::Concurrency;
 use crate::message::Message;
 use crate::source::crashes::Suspicion;
 use crate::source::{Cause, Nack};
@@ -17,7 +19,7 @@ type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
 ///
-/// A message takes a turn of its key while it is ready, delayed or started. A key has a line exactly while one of its
+/// A message takes a turn of its key while it waits for its route, or is ready, delayed or started. A key has a line exactly while one of its
 /// turns is taken. Messages wait in a line only while all turns are. The counts cover all collections.
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -27,6 +29,7 @@ pub(super) struct Backlog {
     /// Messages that wait for a retry in place or are set aside, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
     lines: FxHashMap<u64, Line>,
+    routes: RouteLines,
     /// Messages with a key that cannot join a line yet, because of one with [any key](Place::ANY_KEY).
     behind_any_key: Queue,
     /// The failing keys whose retry has returned to the queue, until it has its turn again or the next release begins.
@@ -36,6 +39,7 @@ pub(super) struct Backlog {
     len: usize,
     bytes: usize,
     prime_suspects: usize,
+    retries: usize,
 }
 
 #[derive(Default)]
@@ -44,11 +48,18 @@ struct Line {
     waiting: Queue,
     /// Set from the first retry or postponement in place until a turn of the key ends.
     failing: Option<Box<FailingKey>>,
+    /// The place of the key's last retry among the delayed messages.
+    last_delay: Option<(Instant, u64)>,
 }
 
 impl Backlog {
     pub(super) fn new(turns_per_key: usize) -> Self {
         Self { turns_per_key, ..Self::default() }
+    }
+
+    /// Sets the concurrency limit of each route. Call this before the first message arrives.
+    pub(super) fn limit_routes(&mut self, limits: &[Option<Concurrency>]) {
+        self.routes = RouteLines::new(limits);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -59,6 +70,11 @@ impl Backlog {
         self.bytes
     }
 
+    /// Returns the number of retries in place, whether or not they are due.
+    pub(super) fn retries(&self) -> usize {
+        self.retries
+    }
+
     pub(super) fn has_prime_suspect(&self) -> bool {
         self.prime_suspects > 0
     }
@@ -66,23 +82,30 @@ impl Backlog {
     fn count_in(&mut self, place: &Place) {
         self.len += 1;
         self.bytes += place.size;
+        self.retries += usize::from(place.is_retry);
         self.prime_suspects += usize::from(place.is_prime_suspect());
     }
 
     fn count_out(&mut self, place: &Place) {
         self.len -= 1;
         self.bytes -= place.size;
+        self.retries -= usize::from(place.is_retry);
         self.prime_suspects -= usize::from(place.is_prime_suspect());
     }
 
-    /// Returns the number of messages that wait neither for their key nor for a retry.
+    /// Returns the number of messages that wait for no key, route or retry.
     pub(super) fn ready(&self) -> usize {
         self.ready.len() + self.ready_small.len()
     }
 
     /// Returns the number of messages that wait for their key.
     pub(super) fn behind_keys(&self) -> usize {
-        self.len - self.ready() - self.delayed.len()
+        self.len - self.ready() - self.delayed.len() - self.behind_routes()
+    }
+
+    /// Returns the number of messages that wait for the concurrency limit of their route.
+    pub(super) fn behind_routes(&self) -> usize {
+        self.routes.waiting()
     }
 
     /// Returns true if new messages with a key could only wait.
@@ -115,7 +138,7 @@ impl Backlog {
     /// Ends the wait of a retry that the broker has delivered again. Its lost line would otherwise take up room until then.
     fn end_lost_retry(&mut self, key: u64, delivered: &Message) {
         let Some(line) = self.lines.get_mut(&key).filter(|line| line.failing.is_some()) else { return };
-        let waiting = self.delayed.iter().find(|(_, waiting)| waiting.place.key == Some(key));
+        let waiting = line.last_delay.and_then(|wait| self.delayed.get_key_value(&wait));
         // Another process can return the retry of another message with this key.
         if waiting.is_some_and(|(_, waiting)| waiting.message.fingerprint() != delivered.fingerprint()) {
             return;
@@ -147,9 +170,23 @@ impl Backlog {
         if let (Some(key), Some(due)) = (in_flight.place.key, in_flight.place.resumes_at.take()) {
             let failing = self.interrupted.remove(&key).or_else(|| failed_elsewhere(&in_flight));
             self.lines.entry(key).or_default().failing = failing;
-            self.delayed.insert((due, in_flight.place.number), in_flight);
-            return;
+            return self.add_delayed(in_flight, due);
         }
+        if let Some(ready) = self.routes.join(in_flight) {
+            self.add_ready(ready);
+        }
+    }
+
+    fn add_delayed(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
+        let wait = (until, in_flight.place.number);
+        if let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) {
+            line.last_delay = Some(wait);
+        }
+        in_flight.place.route_turn = RouteTurn::None;
+        self.delayed.insert(wait, in_flight);
+    }
+
+    fn add_ready(&mut self, in_flight: Box<InFlight>) {
         if in_flight.place.small_batch.is_some() { &mut self.ready_small } else { &mut self.ready }
             .push_back(in_flight);
     }
@@ -158,11 +195,11 @@ impl Backlog {
         self.ready_small.front().or(self.ready.front()).map(Box::as_ref)
     }
 
-    /// Returns the number of messages for the next batch, if it must be a small one.
-    pub(super) fn small_batch(&self) -> Option<usize> {
+    /// Returns the number of messages for the next batch and its largest size, if it must be a small one.
+    pub(super) fn small_batch(&self) -> Option<(usize, usize)> {
         let sizes = || self.ready_small.iter().map(|in_flight| in_flight.place.small_batch);
         let size = sizes().next()??;
-        Some(sizes().take(size).take_while(|other| *other == Some(size)).count())
+        Some((sizes().take(size).take_while(|other| *other == Some(size)).count(), size))
     }
 
     /// Keeps the next message for its isolation, also when the suspect that made it a bystander has left.
@@ -176,14 +213,15 @@ impl Backlog {
     /// Lets retries in place return to the queue with the next release.
     pub(super) fn unpin_retries(&mut self) {
         let retries = self.delayed.values_mut().chain(&mut self.ready).chain(&mut self.ready_small);
-        retries.for_each(|retry| retry.place.is_pinned = false);
+        retries.chain(self.routes.iter_mut()).for_each(|retry| retry.place.is_pinned = false);
     }
 
     /// Lets the next message wait, with its key and its suspicion.
     pub(super) fn set_next_aside(&mut self, until: Instant) {
         if let Some(mut next) = self.ready_small.pop_front().or_else(|| self.ready.pop_front()) {
             next.place.is_pinned = true;
-            self.delayed.insert((until, next.place.number), next);
+            self.pass_route(&next.place);
+            self.add_delayed(next, until);
         }
     }
 
@@ -214,11 +252,19 @@ impl Backlog {
         self.join_lines();
     }
 
+    /// Passes the turn of a message to the next one of its route.
+    #[inline]
+    pub(super) fn pass_route(&mut self, place: &Place) {
+        if let Some(next) = self.routes.pass_turn(place) {
+            self.add_ready(next);
+        }
+    }
+
     /// Lets a message that has started wait again, with its key.
     pub(super) fn delay(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
-        in_flight.place.suspicion = None;
+        (in_flight.place.suspicion, in_flight.place.is_retry) = (None, true);
         self.count_in(&in_flight.place);
-        self.delayed.insert((until, in_flight.place.number), in_flight);
+        self.add_delayed(in_flight, until);
     }
 
     /// Records that a message has failed or is postponed, and keeps its key.
@@ -256,6 +302,7 @@ impl Backlog {
         let waiting = self.lines.values().map(|line| &line.waiting).chain([&self.behind_any_key]);
         let firsts = waiting.filter_map(Queue::front);
         let places = firsts
+            .chain(self.routes.iter())
             .chain(&self.ready)
             .chain(&self.ready_small)
             .chain(self.delayed.values())
@@ -278,14 +325,16 @@ impl Backlog {
         // The lines come first, so that no turn passes to a message that leaves.
         let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| split(&mut line.waiting)).collect();
         taken.extend(split(&mut self.behind_any_key));
+        let behind_routes = self.routes.drain(&stays);
         let (ready, small, delayed) =
             (split(&mut self.ready), split(&mut self.ready_small), take(&mut self.delayed));
         let going: BTreeMap<_, _>;
         (self.delayed, going) = delayed.into_iter().partition(|(_, in_flight)| stays(&in_flight.place));
-        for in_flight in ready.into_iter().chain(small).chain(going.into_values()) {
+        for in_flight in ready.into_iter().chain(small).chain(going.into_values()).chain(behind_routes) {
             let failing =
                 in_flight.place.key.and_then(|key| Some((key, self.lines.get_mut(&key)?.failing.take()?)));
             self.interrupted.extend(failing);
+            self.pass_route(&in_flight.place);
             self.pass_key(&in_flight.place);
             taken.push(in_flight);
         }

@@ -1,10 +1,11 @@
 //! Publishes the messages of a `Forward`, and lets the next call start while the broker confirms them.
 //!
-//! With one worker, the messages of several calls must reach a queue in the order of those calls. Concurrent publishes keep
-//! that order under the conditions of `publish_all`: the way to the queue is open, and all messages take the same one. Any other
-//! call waits for the earlier ones, and keeps its worker.
+//! The messages for each destination are a bulk, and keep their order by the rules of `publish_all`. With one worker, those of
+//! several calls must also reach a queue in the order of the calls. They do if all start at once, on a way that is open. Any
+//! other call waits for the earlier ones, and keeps its worker.
 
 use std::collections::HashMap;
+use std::iter::repeat;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -15,13 +16,13 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 use tokio::task::unconstrained;
 
-use crate::broker::Broker;
+use crate::broker::{Admission, Broker};
 use crate::clock::after;
 use crate::error::Result;
 use crate::handler::Context;
 use crate::message::Message;
 
-/// The number of messages of one call that are published at once.
+/// The number of bulks of one call that are published at once.
 const AT_ONCE: usize = 100;
 
 /// The time after a confirmation for which the way to its queue counts as open. So an outage soon holds up the workers, too.
@@ -33,12 +34,20 @@ pub(super) struct Outgoing {
     pub(super) delay: Duration,
 }
 
+/// The messages of one call with the same queue and the same delay, in their order.
+struct Bulk {
+    queue: String,
+    delay: Duration,
+    messages: Vec<Message>,
+    is_open: bool,
+}
+
 pub(super) struct Pipeline {
     broker: Broker,
     /// Each call that has freed its worker holds a read lock.
     overlapping: RwLock<()>,
-    /// The time until which the way to each queue counts as open.
-    open_until: Mutex<HashMap<String, Instant>>,
+    /// The time until which the way to each queue, with each delay, counts as open.
+    open_until: Mutex<HashMap<(String, Duration), Instant>>,
 }
 
 impl Pipeline {
@@ -46,15 +55,8 @@ impl Pipeline {
         Self { broker, overlapping: RwLock::new(()), open_until: Mutex::default() }
     }
 
-    pub(super) async fn publish(&self, messages: Vec<Outgoing>) -> Result<()> {
-        let one_by_one = messages.iter().any(|outgoing| self.broker.needs_serial_publishing(&outgoing.queue));
-        let published = messages.into_iter().map(|Outgoing { queue, message, delay }| async move {
-            match delay {
-                Duration::ZERO => self.broker.publish(&queue, message).await,
-                delay => self.broker.publish_after(&queue, message, delay).await,
-            }
-        });
-        stream::iter(published).buffered(if one_by_one { 1 } else { AT_ONCE }).try_collect().await
+    pub(super) async fn publish(&self, messages: Vec<Outgoing>, context: &Context) -> Result<()> {
+        self.publish_bulks(self.bulks(messages, context.clock().now()), context).await
     }
 
     /// Like [`publish`](Self::publish), but frees the worker of the call once all messages are on their way.
@@ -66,46 +68,70 @@ impl Pipeline {
         if messages.is_empty() {
             return Ok(());
         }
-        let may_overlap = self.may_overlap(&messages, context.clock().now());
+        let bytes = messages.iter().map(|outgoing| outgoing.message.size()).sum();
+        let bulks = self.bulks(messages, context.clock().now());
+        let starts_at_once = |Bulk { queue, messages, is_open, .. }: &Bulk| {
+            self.admission(queue, messages.len(), *is_open).starts_at_once(messages)
+        };
+        let may_overlap = bulks.len() <= AT_ONCE && bulks.iter().all(starts_at_once);
         if !may_overlap {
             drop(self.overlapping.write().await);
         }
-        let bytes = messages.iter().map(|outgoing| outgoing.message.size()).sum();
-        let mut queues = Vec::from_iter(messages.iter().map(|outgoing| outgoing.queue.clone()));
-        queues.dedup();
         // A forced yield of tokio would let the messages of the next call overtake these.
-        let mut publishing = pin!(unconstrained(self.publish(messages)));
-        let published = match poll!(publishing.as_mut()) {
-            Poll::Ready(published) => published,
-            Poll::Pending => {
-                let overlapping = may_overlap.then(|| self.overlapping.try_read().ok()).flatten();
-                let _free = overlapping.and_then(|lock| Some((lock, context.free_worker(bytes)?)));
-                publishing.await
-            }
-        };
-        self.note(queues, published.is_ok(), context.clock().now());
+        let mut publishing = pin!(unconstrained(self.publish_bulks(bulks, context)));
+        if let Poll::Ready(published) = poll!(publishing.as_mut()) {
+            return published;
+        }
+        let overlapping = may_overlap.then(|| self.overlapping.try_read().ok()).flatten();
+        let _free = overlapping.and_then(|lock| Some((lock, context.free_worker(bytes)?)));
+        publishing.await
+    }
+
+    fn bulks(&self, messages: Vec<Outgoing>, now: Instant) -> Vec<Bulk> {
+        let (mut bulks, mut places) = (Vec::new(), HashMap::new());
+        let open_until = self.open_until.lock();
+        for Outgoing { queue, message, delay } in messages {
+            let place = *places.entry((queue, delay)).or_insert_with_key(|way| {
+                let is_open = open_until.get(way).is_some_and(|end| now < *end);
+                bulks.push(Bulk { queue: way.0.clone(), delay, messages: Vec::new(), is_open });
+                bulks.len() - 1
+            });
+            bulks[place].messages.push(message);
+        }
+        bulks
+    }
+
+    fn admission<'a>(&self, queue: &'a str, count: usize, is_open: bool) -> Admission<'a> {
+        // A queue that drops repeated ids would keep a message that has overtaken a failed one in front of it.
+        let is_serial = count > 1 && self.broker.needs_serial_publishing(queue);
+        Admission::new(&self.broker, queue, if is_serial { 1 } else { usize::MAX }).on_open_way(is_open)
+    }
+
+    async fn publish_bulks(&self, bulks: Vec<Bulk>, context: &Context) -> Result<()> {
+        stream::iter(bulks)
+            .map(Ok)
+            .try_for_each_concurrent(AT_ONCE, |bulk| self.publish_bulk(bulk, context))
+            .await
+    }
+
+    async fn publish_bulk(&self, bulk: Bulk, context: &Context) -> Result<()> {
+        let Bulk { queue, delay, messages, is_open } = bulk;
+        let admission = self.admission(&queue, messages.len(), is_open);
+        let opens_way = messages.iter().any(|message| admission.takes_usual_way(message));
+        let messages = stream::iter(messages.into_iter().zip(repeat(())));
+        let results = self.broker.publish_stream(admission, messages, (!delay.is_zero()).then_some(delay));
+        let published = results.map(|((), result)| result).try_collect::<()>().await;
+        self.note((queue, delay), opens_way && published.is_ok(), context.clock().now());
         published
     }
 
-    /// Returns true if all these messages start at once, and keep their place among those of other calls.
-    fn may_overlap(&self, messages: &[Outgoing], now: Instant) -> bool {
-        let open_until = self.open_until.lock();
-        let keeps_place = |Outgoing { queue, message, .. }: &Outgoing| {
-            open_until.get(queue).is_some_and(|end| now < *end)
-                && self.broker.keeps_place(queue, message)
-                && (messages.len() == 1 || !self.broker.needs_serial_publishing(queue))
-        };
-        messages.len() <= AT_ONCE && messages.iter().all(keeps_place)
-    }
-
-    /// Notes the result of publishing to these queues.
-    fn note(&self, queues: Vec<String>, is_confirmed: bool, now: Instant) {
+    /// Notes whether a way is open.
+    fn note(&self, way: (String, Duration), is_open: bool, now: Instant) {
         let mut open_until = self.open_until.lock();
         // A program can have a queue for each customer. Forgets the old ones before the map would grow.
         if open_until.len() == open_until.capacity() {
             open_until.retain(|_, end| now < *end);
         }
-        let end = if is_confirmed { after(now, OPEN_TIME) } else { now };
-        open_until.extend(queues.into_iter().map(|queue| (queue, end)));
+        open_until.insert(way, if is_open { after(now, OPEN_TIME) } else { now });
     }
 }

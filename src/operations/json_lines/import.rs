@@ -12,7 +12,7 @@ use tokio::io::AsyncBufRead;
 
 use super::lines::{Line, Lines};
 use super::{invalid, read};
-use crate::broker::{Broker, Copying};
+use crate::broker::{Admission, Broker, Copying};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 
@@ -122,7 +122,11 @@ impl Import {
     /// another command. No part of such JSON is published. To publish none of the lines before it either, [`check`](Self::check) the input first.
     pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
         self.pass_through(input, |messages| {
-            self.broker.publish_stream(&self.queue, messages, usize::MAX, self.delay)
+            self.broker.publish_stream(
+                Admission::new(&self.broker, &self.queue, usize::MAX),
+                messages,
+                self.delay,
+            )
         })
         .await
     }

@@ -71,7 +71,7 @@ async fn a_replaced_message_is_not_missed() {
 }
 
 #[tokio::test]
-async fn a_handler_that_returns_ok_when_it_is_cancelled_is_found() {
+async fn a_handler_may_return_anything_when_it_is_cancelled() {
     let test = |when_cancelled: fn() -> Handled| {
         handled_by(move |database, amount, context| async move {
             tokio::select! {
@@ -81,7 +81,7 @@ async fn a_handler_that_returns_ok_when_it_is_cancelled_is_found() {
             }
         })
     };
-    assert_found(check_total(test(|| Ok(()))).await, "A shutdown cancels");
+    check_total(test(|| Ok(()))).await.unwrap();
     check_total(test(|| Err(HandlerError::failed("cancelled")))).await.unwrap();
 }
 

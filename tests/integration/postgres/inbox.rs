@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, GenericClient};
+use windlass::Message;
 use windlass::inbox::Inbox;
 
 use crate::support::until;
@@ -22,7 +23,7 @@ async fn set_up(name: &str) -> (String, Client) {
 }
 
 fn key(id: impl ToString) -> String {
-    INBOX.custom_key("orders", id).unwrap()
+    INBOX.custom_key(&("orders", &Message::new("")), id).unwrap()
 }
 
 /// Returns keys whose inserts delete expired rows.
@@ -79,8 +80,9 @@ async fn with_an_old_snapshot_a_duplicate_fails_and_its_retry_is_skipped() {
 async fn a_key_is_kept_for_its_retention_and_no_longer() {
     let (url, owner) = set_up("inbox_retention").await;
     let user = connect(&url).await;
-    let hour = INBOX.retention(Duration::from_secs(3_600)).custom_key("orders", 2).unwrap();
-    let forever = INBOX.retention(Duration::MAX).custom_key("orders", 3).unwrap();
+    let hour =
+        INBOX.retention(Duration::from_secs(3_600)).custom_key(&("orders", &Message::new("")), 2).unwrap();
+    let forever = INBOX.retention(Duration::MAX).custom_key(&("orders", &Message::new("")), 3).unwrap();
     for key in [&key(1), &hour, &forever] {
         assert!(is_new(&user, key).await);
     }

@@ -176,32 +176,6 @@ async fn a_failed_publish_is_only_logged() {
     );
 }
 
-/// A deploy cancels a slow export, which returns `Ok`, so it is acked with pages missing.
-#[tokio::test]
-async fn a_cancelled_export_reports_success() {
-    async fn serve(broker: Broker, store: Store<BTreeMap<u64, Rows>>) -> windlass::Result<ConsumerHandle> {
-        consume(&broker, "orders", store, |store, order: u64, context| async move {
-            for page in 0..3 {
-                if context.cancellation().is_cancelled() {
-                    break;
-                }
-                store.run("the upload", |exports| exports.entry(order).or_default().insert(page)).await;
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    let test = with_orders(CrashTest::new(async || Store::default(), serve));
-    expect_failure(
-        test.try_check(async |store, _| {
-            let pages: Vec<_> = store.snapshot().values().map(Rows::len).collect();
-            assert_eq!(pages, [3, 3, 3]);
-        })
-        .await,
-    );
-}
-
 /// A publisher retries, both copies land in one batch, and neither is in the table yet.
 #[tokio::test]
 async fn a_batch_is_not_checked_for_its_own_duplicates() {

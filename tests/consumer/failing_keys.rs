@@ -1,0 +1,40 @@
+//! An ordered consumer in which thousands of keys fail.
+
+use windlass::ConsumerHandle;
+
+use crate::bench::secs;
+use crate::workload::{Consumer, MINUTE, Workload, down, stall};
+
+/// Publishes 6,000 messages with a key each. Every second one always fails.
+fn start(work: &Workload, limit: impl FnOnce(Consumer) -> Consumer) -> ConsumerHandle {
+    work.publish(6_000);
+    let consumer = work.consumer(|call| if call.number % 2 == 0 { down() } else { Ok(()) });
+    limit(consumer.ordered_by(|message| Some(message.id().to_owned()))).start().unwrap()
+}
+
+#[tokio::test]
+async fn all_healthy_keys_pass_the_retries() {
+    for broker in ["rabbitmq", "amqp10", "kafka", "nats", "postgres", "sqlite", "redis", "bullmq", "sqs"] {
+        let work = Workload::like(broker);
+        let _consumer = start(&work, |consumer| consumer);
+        work.clock.advance(secs(1) / 2).await;
+        assert_eq!(work.queue.acked(), 3_000, "{broker}");
+    }
+}
+
+#[tokio::test]
+async fn the_stall_names_the_limit_that_the_retries_have_filled() {
+    let limits: [(fn(Consumer) -> Consumer, _); 2] = [
+        (|consumer| consumer.max_prefetch_bytes(100 << 10), "have filled `max_prefetch_bytes`;"),
+        (|consumer| consumer.max_prefetch(100), "have filled `max_prefetch`;"),
+    ];
+    for (limit, text) in limits {
+        let work = Workload::like("postgres");
+        let consumer = start(&work, limit);
+        work.clock.advance(2 * MINUTE).await;
+        assert!(consumer.in_flight() <= 116, "{}", consumer.in_flight());
+        let detail = stall(&consumer).unwrap().detail;
+        let keys = format!("{} keys are waiting for a retry", consumer.in_flight());
+        assert!(detail.contains(&keys) && detail.contains(text), "{detail}");
+    }
+}
