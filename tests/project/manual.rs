@@ -147,8 +147,9 @@ fn each_example_is_compiled_as_the_reader_sees_it() {
             assert!(!example.attributes.contains("ignore"), "{path} has an example that is not compiled");
             // An ordinary doctest drops test functions without compiling them.
             let is_test = example.code.contains("#[tokio::test");
+            // The examples of the README form one file, which `tests/integration/build.rs` compiles.
             assert!(
-                !is_test || example.attributes.contains("test_harness"),
+                !is_test || path == "README.md" || example.attributes.contains("test_harness"),
                 "{path} has a test without `test_harness`"
             );
         }

@@ -29,8 +29,8 @@ impl Workshop {
         fs::create_dir(&workshop.0).unwrap();
         run(workshop.cargo("new --vcs none shop").current_dir(&workshop.0));
         fs::copy(Path::new(CHECKOUT).join("Cargo.lock"), workshop.0.join("shop/Cargo.lock")).unwrap();
-        let program = README.split_once("```rust,no_run\n").unwrap().1.split_once("```").unwrap().0;
-        fs::write(workshop.0.join("shop/src/main.rs"), program).unwrap();
+        let programs = README.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+        fs::write(workshop.0.join("shop/src/main.rs"), String::from_iter(programs)).unwrap();
         workshop
     }
 
@@ -62,7 +62,7 @@ impl Workshop {
         let mut shop = tokio::process::Command::new(target().join("debug/shop"));
         let mut shop = shop.current_dir(&self.0).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(shop.stdout.take().unwrap()).lines();
-        for expected in ["the consumer has started", "shipped a lamp (attempt 1)"] {
+        for expected in ["the consumer has started", "shipped order 7: a lamp"] {
             while !bounded(expected, lines.next_line()).await.unwrap().unwrap().contains(expected) {}
         }
         crate::support::processes::terminate(shop.id().unwrap());
