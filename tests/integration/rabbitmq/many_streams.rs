@@ -55,7 +55,7 @@ async fn the_streams_of_one_loop_wait_together_for_a_frozen_broker() {
     let queues = fill(&windlass::open(&node.uri()).await.unwrap(), 20).await;
     let link = Proxy::start(node.amqp_port());
     let url = node.uri_at(link.port());
-    run_main(async move {
+    let logs = run_main(async move {
         let broker = windlass::open(&url).await.unwrap();
         let sources = join_all(queues.iter().map(|queue| broker.source(queue))).await;
         let mut all = select_all(sources.into_iter().map(|source| source.unwrap().deliveries()));
@@ -68,6 +68,7 @@ async fn the_streams_of_one_loop_wait_together_for_a_frozen_broker() {
         assert!(took < Duration::from_secs(12), "{took:?}");
     })
     .await;
+    assert_ne!(logs.count("may be redelivered and handled again"), 0, "{}", logs.text());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
