@@ -223,9 +223,9 @@ impl Received for StreamDelivery {
 }
 
 /// For a message from [`receive`](crate::MessageSource::receive), or for keys that several queues share under one name.
-impl Received for (&str, &Message) {
+impl<Q: AsRef<str>> Received for (Q, &Message) {
     fn queue(&self) -> &str {
-        self.0
+        self.0.as_ref()
     }
 
     fn message(&self) -> &Message {

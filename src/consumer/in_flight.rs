@@ -74,8 +74,8 @@ pub(super) struct Place {
     pub(super) is_pinned: bool,
     /// The end of the delay of a retry in place that began in an earlier delivery.
     pub(super) resumes_at: Option<Instant>,
-    /// True once the message waits in this process for a further call.
-    pub(super) is_retry: bool,
+    /// True once the message has waited for a retry in place: its own, or that of an earlier message of its key.
+    pub(super) is_held_by_retry: bool,
 }
 
 /// The standing of a message with the concurrency limit of its route.
@@ -149,7 +149,7 @@ impl InFlight {
             suspicion: None,
             is_pinned: false,
             resumes_at: None,
-            is_retry: false,
+            is_held_by_retry: false,
         };
         Self {
             hash: message.quick_hash(),

@@ -87,7 +87,7 @@ fn resume_retry(control: &Control, in_flight: &mut InFlight) {
     if control.rules.retries_in_place(in_flight) && !control.poison_ids.contains(&in_flight.message) {
         in_flight.since = in_flight.since.max(retry.due);
     }
-    (in_flight.place.resumes_at, in_flight.place.is_retry) = (Some(in_flight.since), true);
+    (in_flight.place.resumes_at, in_flight.place.is_held_by_retry) = (Some(in_flight.since), true);
     in_flight.place.is_pinned = !control.rules.requeues_retries();
 }
 

@@ -49,8 +49,8 @@ use crate::source::{Nack, Prefetch};
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
 const MAX_SETTLING: usize = 4_096;
 
-/// The memory that a retry in place takes beside its message. It keeps their number below RabbitMQ's largest prefetch.
-const RETRY_BYTES: usize = 1_024;
+/// The memory that the consumer needs beside a message. It counts for those beyond `max_waiting`, or millions could fit.
+const OVERHEAD_BYTES: usize = 1_024;
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -82,8 +82,8 @@ pub(super) struct Scheduler {
     isolator: Isolator,
     /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
     has_retried: bool,
-    /// The number of retries for which the limits of the source have further room.
-    retries_in_prefetch: usize,
+    /// The number of messages for which the limits of the source have further room.
+    further_prefetch: usize,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -227,7 +227,7 @@ impl Scheduler {
     /// worker. With a limit of 2,000, batches of 10, 3 free workers and 1,990 waiting messages, the room is 40.
     fn room(&self) -> usize {
         let Rules { max_waiting, max_waiting_bytes, batch_size, .. } = self.rules;
-        let waiting = self.backlog.len() - self.extra_retries();
+        let waiting = self.backlog.len() - self.beyond_prefetch();
         let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(waiting);
         match self.waiting_bytes() {
             bytes if bytes > max_waiting_bytes => 0,
@@ -239,26 +239,27 @@ impl Scheduler {
         }
     }
 
-    /// Returns the number of retries in place that only the limit in bytes counts.
+    /// Returns the number of retries in place and of the messages behind them, if only the limit in bytes counts those.
     #[inline]
-    fn extra_retries(&self) -> usize {
-        if self.rules.counts_retries() { 0 } else { self.backlog.retries() }
+    fn beyond_prefetch(&self) -> usize {
+        if self.rules.counts_retries() { 0 } else { self.backlog.held_by_retries() }
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.backlog.bytes() + self.extra_retries() * RETRY_BYTES
+        let excess = self.beyond_prefetch().min(self.backlog.len().saturating_sub(self.rules.max_waiting));
+        self.backlog.bytes() + excess * OVERHEAD_BYTES
     }
 
     /// Returns the limits for the source.
     pub(super) fn prefetch(&self) -> Prefetch {
-        self.rules.prefetch(self.retries_in_prefetch)
+        self.rules.prefetch(self.further_prefetch)
     }
 
     /// Returns the limits for the source, if they must follow the number of retries.
     #[inline]
     pub(super) fn adapt_prefetch(&mut self) -> Option<Prefetch> {
-        let retries = self.extra_retries();
-        (replace(&mut self.retries_in_prefetch, retries) != retries).then(|| self.prefetch())
+        let further = self.beyond_prefetch();
+        (replace(&mut self.further_prefetch, further) != further).then(|| self.prefetch())
     }
 
     fn space(&self) -> Space {
@@ -355,13 +356,12 @@ impl Scheduler {
 
     /// Returns the number of failing keys and the name of the limit, if several keys have filled that together.
     pub(super) fn limit_filled_by_keys(&self) -> Option<(usize, &'static str)> {
-        if self.backlog.retries() < 2 || !self.cannot_grow() {
-            return None;
-        }
+        let keys =
+            self.cannot_grow().then(|| self.backlog.failing_keys().count()).filter(|keys| *keys > 1)?;
         let max_bytes =
             self.rules.partition_limits().map_or(self.rules.max_waiting_bytes, |limits| limits.pooled_bytes);
         let is_large = self.waiting_bytes() + self.started_bytes >= max_bytes;
-        Some((self.backlog.retries(), if is_large { "max_prefetch_bytes" } else { "max_prefetch" }))
+        Some((keys, if is_large { "max_prefetch_bytes" } else { "max_prefetch" }))
     }
 
     /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message.
@@ -470,7 +470,7 @@ impl Scheduler {
             releases: Releases::default(),
             isolator: Isolator::default(),
             has_retried: false,
-            retries_in_prefetch: 0,
+            further_prefetch: 0,
             is_pausing: false,
             receiving: 0,
             running: 0,

@@ -29,8 +29,8 @@ use crate::queue::Queue;
 /// - the destination
 /// - the id that you have [set](Message::with_id), or else the body and the headers
 ///
-/// So if a payload differs from call to call, as with a timestamp, set an id. Several messages of one call never share the
-/// derived id, even if they are equal.
+/// So if a payload differs from call to call, as with a timestamp, give each message an id of its own. If several
+/// messages of one call have the same id or the same content, all of them still get different ids.
 ///
 /// A handler with an inbox of its own needs the `outbox` instead, because it would skip the delivery that must repeat its
 /// messages. The inbox therefore returns an error in place of a key.

@@ -174,7 +174,8 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         context.check_expiry()?;
         let (is_retry, clock) = (context.attempt() > 1, &**context.clock());
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(is_retry, clock)).transpose()?;
-        let context = if self.timeout.is_some() { &context.child() } else { context };
+        // If the timeout or the handler cancels the token of one attempt, the next one must still start.
+        let context = if self.timeout.is_some() || self.retry.is_some() { &context.child() } else { context };
         let call = || self.handler.handle_owned(payload, context.clone());
         let result = guarded(call, self.timeout, clock, || false, || context.token().cancel()).await;
         if let Some(admitted) = admitted {

@@ -213,7 +213,8 @@ impl<F> DeadLetters<F> {
         self
     }
 
-    /// Selects the dead letters that match a filter with any value of a list. An empty list selects none.
+    /// Selects the dead letters that match one filter, such as [`key`](Self::key), with any value of a list. An empty
+    /// list selects none.
     ///
     /// ```
     /// # fn select(broker: &windlass::Broker, customers: Vec<u64>) {
@@ -222,10 +223,10 @@ impl<F> DeadLetters<F> {
     /// let selected = DeadLetters::new(broker, "orders").any_of(customers, DeadLetters::key);
     /// # }
     /// ```
-    pub fn any_of<V, G>(
+    pub fn any_of<V>(
         mut self,
         values: impl IntoIterator<Item = V>,
-        filter: impl Fn(Self, V) -> DeadLetters<G>,
+        filter: impl Fn(Self, V) -> DeadLetters<Narrowed<F>>,
     ) -> Self {
         let mut values = values.into_iter().peekable();
         self.filter.conditions.has_empty_list |= values.peek().is_none();

@@ -148,7 +148,8 @@ impl<F> WaitingMessages<F> {
         self
     }
 
-    /// Selects the messages that match a filter with any value of a list. An empty list selects none.
+    /// Selects the messages that match one filter, such as [`key`](Self::key), with any value of a list. An empty
+    /// list selects none.
     ///
     /// ```
     /// # fn select(broker: &windlass::Broker, customers: Vec<u64>) {
@@ -157,10 +158,10 @@ impl<F> WaitingMessages<F> {
     /// let selected = WaitingMessages::new(broker, "orders").any_of(customers, WaitingMessages::key);
     /// # }
     /// ```
-    pub fn any_of<V, G>(
+    pub fn any_of<V>(
         mut self,
         values: impl IntoIterator<Item = V>,
-        filter: impl Fn(Self, V) -> WaitingMessages<G>,
+        filter: impl Fn(Self, V) -> WaitingMessages<Narrowed<F>>,
     ) -> Self {
         let mut values = values.into_iter().peekable();
         self.conditions.has_empty_list |= values.peek().is_none();

@@ -16,7 +16,7 @@ use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
     note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, optionally with the router's state as its first parameter",
     note = "the state of this router is `{S}`; set it with `with_state` before the route",
     note = "with a typed queue or a codec, `T` must be its payload",
-    note = "all routes of a router have the same `O`",
+    note = "all routes of a router have the same `O`; for a route that returns a `Forward`, wrap it in `Forward::with`",
     note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`"
 )]
 pub trait IntoHandler<S, T, O, M> {

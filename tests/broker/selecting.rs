@@ -12,13 +12,6 @@ use windlass::source::SourceOptions;
 
 use crate::support::{receive, short_retries};
 
-type Select = fn(DeadLetters) -> DeadLetters;
-
-/// Gives any selection the same type, for a table of cases.
-fn plain<F>(letters: DeadLetters<F>) -> DeadLetters {
-    DeadLetters::new(&MemoryBroker::new().broker(), "").any_of([letters], |_, letters| letters)
-}
-
 fn letter(id: impl Into<String>, cause: &str, error: &str) -> Message {
     let record =
         [("windlass-cause", cause), ("windlass-cause-detail", error), ("windlass-origin-queue", "orders")];
@@ -47,20 +40,21 @@ async fn each_filter_selects_the_same_for_a_list_a_plan_a_redrive_and_a_purge() 
         letter("c", "terminal", "panic: the text of a handler").with_body(&b"\xff a lamp"[..]),
         letter("d", "panic", "").with_header("tenant", "acme").with_header("shard", 4_i32),
     ];
-    let cases: [(Select, &str); 13] = [
-        (|all| plain(all.cause("panic")), "a d"),
-        (|all| plain(all.cause("pan")), ""),
-        (|all| plain(all.cause("timeout")), "b"),
-        (|all| plain(all.error_contains("panic")), "a c"),
-        (|all| plain(all.error_contains("index # is").error_contains("500ms")), "a b"),
-        (|all| plain(all.has_header("shard")), "b d"),
-        (|all| plain(all.header("tenant", "acm")), ""),
-        (|all| plain(all.header("tenant", "acme").header("tenant", "globex")), "a b d"),
-        (|all| plain(all.header("tenant", "acme").header("shard", "4")), "d"),
-        (|all| plain(all.body_contains("lamp")), "c"),
-        (|all| plain(all.body_contains("lamp").cause("panic")), ""),
-        (|all| plain(all.cause("retry_exhausted").limit(1)), "a"),
-        (|all| all.limit(0), ""),
+    let header = |all: DeadLetters, (name, value): (&str, &str)| all.header(name, value);
+    let cases: [(&dyn Fn(DeadLetters) -> DeadLetters, &str); 13] = [
+        (&|all| all.any_of(["panic"], DeadLetters::cause), "a d"),
+        (&|all| all.any_of(["pan"], DeadLetters::cause), ""),
+        (&|all| all.any_of(["timeout"], DeadLetters::cause), "b"),
+        (&|all| all.any_of(["panic"], DeadLetters::error_contains), "a c"),
+        (&|all| all.any_of(["index # is", "500ms"], DeadLetters::error_contains), "a b"),
+        (&|all| all.any_of(["shard"], DeadLetters::has_header), "b d"),
+        (&|all| all.any_of([("tenant", "acm")], header), ""),
+        (&|all| all.any_of([("tenant", "acme"), ("tenant", "globex")], header), "a b d"),
+        (&|all| all.any_of([("tenant", "acme"), ("shard", "4")], header), "d"),
+        (&|all| all.any_of(["lamp"], DeadLetters::body_contains), "c"),
+        (&|all| all.any_of(["lamp"], DeadLetters::body_contains).any_of(["panic"], DeadLetters::cause), ""),
+        (&|all| all.any_of(["retry_exhausted"], DeadLetters::cause).limit(1), "a"),
+        (&|all| all.limit(0), ""),
     ];
     for (select, expected) in cases {
         for redrives in [false, true] {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use windlass::backoff::Backoff;
 use windlass::codec::Raw;
 use windlass::consumer::RetryPolicy;
 use windlass::handler::{Forward, Handler, WithPolicies, WithState};
@@ -155,4 +156,16 @@ async fn a_job_that_ends_within_the_drain_or_cancels_its_own_token_is_acked() {
     let consumer = bench.consumer(job).start().unwrap();
     bench.clock.advance(secs(6)).await;
     assert_eq!((bench.stop(consumer).await.finished, bench.queue.acked()), (1, 2));
+}
+
+#[tokio::test]
+async fn a_job_that_cancels_its_own_token_keeps_its_quick_retries() {
+    let bench = bench(1);
+    let job = async |_: Bytes, context: Context| {
+        context.cancellation().cancel();
+        Err::<(), _>("down")
+    };
+    let _consumer = bench.consumer(WithPolicies::new(job).retry(3, Backoff::new(secs(1)))).start().unwrap();
+    bench.clock.advance(secs(5)).await;
+    assert!(bench.queue.history().to_string().starts_with("m-0 attempt 1: dead-letter (retry_exhausted:3"));
 }

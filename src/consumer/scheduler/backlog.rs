@@ -2,7 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
@@ -39,7 +39,7 @@ pub(super) struct Backlog {
     len: usize,
     bytes: usize,
     prime_suspects: usize,
-    retries: usize,
+    held_by_retries: usize,
 }
 
 #[derive(Default)]
@@ -50,6 +50,14 @@ struct Line {
     failing: Option<Box<FailingKey>>,
     /// The place of the key's last retry among the delayed messages.
     last_delay: Option<(Instant, u64)>,
+}
+
+impl Line {
+    /// Returns the number of messages that a retry now holds up for the first time.
+    fn set_failing(&mut self, failing: Option<Box<FailingKey>>) -> usize {
+        let begins = replace(&mut self.failing, failing).is_none() && self.failing.is_some();
+        if begins { self.waiting.iter_mut().map(|behind| hold(&mut behind.place)).sum() } else { 0 }
+    }
 }
 
 impl Backlog {
@@ -70,9 +78,9 @@ impl Backlog {
         self.bytes
     }
 
-    /// Returns the number of retries in place, whether or not they are due.
-    pub(super) fn retries(&self) -> usize {
-        self.retries
+    /// Returns the number of retries in place, whether or not they are due, and of the messages behind them.
+    pub(super) fn held_by_retries(&self) -> usize {
+        self.held_by_retries
     }
 
     pub(super) fn has_prime_suspect(&self) -> bool {
@@ -82,14 +90,14 @@ impl Backlog {
     fn count_in(&mut self, place: &Place) {
         self.len += 1;
         self.bytes += place.size;
-        self.retries += usize::from(place.is_retry);
+        self.held_by_retries += usize::from(place.is_held_by_retry);
         self.prime_suspects += usize::from(place.is_prime_suspect());
     }
 
     fn count_out(&mut self, place: &Place) {
         self.len -= 1;
         self.bytes -= place.size;
-        self.retries -= usize::from(place.is_retry);
+        self.held_by_retries -= usize::from(place.is_held_by_retry);
         self.prime_suspects -= usize::from(place.is_prime_suspect());
     }
 
@@ -155,10 +163,13 @@ impl Backlog {
         }
     }
 
-    fn join_line(&mut self, in_flight: Box<InFlight>) {
+    fn join_line(&mut self, mut in_flight: Box<InFlight>) {
         if let Some(key) = in_flight.place.key {
             let line = self.lines.entry(key).or_default();
             if line.taken_turns == self.turns_per_key {
+                if line.failing.is_some() {
+                    self.held_by_retries += hold(&mut in_flight.place);
+                }
                 return line.waiting.push_back(in_flight);
             }
             line.taken_turns += 1;
@@ -169,7 +180,7 @@ impl Backlog {
     fn push_ready(&mut self, mut in_flight: Box<InFlight>) {
         if let (Some(key), Some(due)) = (in_flight.place.key, in_flight.place.resumes_at.take()) {
             let failing = self.interrupted.remove(&key).or_else(|| failed_elsewhere(&in_flight));
-            self.lines.entry(key).or_default().failing = failing;
+            self.held_by_retries += self.lines.entry(key).or_default().set_failing(failing);
             return self.add_delayed(in_flight, due);
         }
         if let Some(ready) = self.routes.join(in_flight) {
@@ -262,7 +273,7 @@ impl Backlog {
 
     /// Lets a message that has started wait again, with its key.
     pub(super) fn delay(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
-        (in_flight.place.suspicion, in_flight.place.is_retry) = (None, true);
+        (in_flight.place.suspicion, in_flight.place.is_held_by_retry) = (None, true);
         self.count_in(&in_flight.place);
         self.add_delayed(in_flight, until);
     }
@@ -278,7 +289,7 @@ impl Backlog {
         let cause = failure.map_or(nack.cause(), |failure| &failure.cause);
         let mut key = FailingKey::new(in_flight.key_text.as_deref(), &in_flight.message, cause, streak);
         key.is_postponed = failure.is_none() && earlier.is_none_or(|earlier| earlier.is_postponed);
-        line.failing = Some(Box::new(key));
+        self.held_by_retries += line.set_failing(Some(Box::new(key)));
     }
 
     /// Returns the failing keys, each with the number of messages that wait for it.
@@ -343,6 +354,11 @@ impl Backlog {
         taken.sort_by_key(|in_flight| in_flight.place.number);
         taken
     }
+}
+
+/// Marks a message that waits behind a retry. Returns 1 if it was not marked before.
+fn hold(place: &mut Place) -> usize {
+    usize::from(!replace(&mut place.is_held_by_retry, true))
 }
 
 /// Describes the key of a message whose retry has begun in another process.

@@ -41,15 +41,15 @@ pub(in crate::consumer) struct Rules {
 }
 
 impl Rules {
-    /// Returns the limits for the source, with further room for this number of `retries`.
-    pub(in crate::consumer) fn prefetch(&self, retries: usize) -> Prefetch {
+    /// Returns the limits for the source, with room for this number of `further` messages.
+    pub(in crate::consumer) fn prefetch(&self, further: usize) -> Prefetch {
         let for_workers = if self.reader.is_loop { 0 } else { self.concurrency * self.batch_size };
         Prefetch {
-            messages: self.max_waiting.saturating_add(for_workers + retries),
+            messages: self.max_waiting.saturating_add(for_workers + further),
             bytes: self.max_waiting_bytes,
             ordered: self.order != Order::None,
             partitions: self.partition_limits().map(|limits| PartitionLimits {
-                pooled_messages: limits.pooled_messages.saturating_add(retries),
+                pooled_messages: limits.pooled_messages.saturating_add(further),
                 ..limits
             }),
             of_single_consumer: self.fixed_prefetch,
@@ -57,8 +57,8 @@ impl Rules {
         }
     }
 
-    /// Returns true if retries in place count toward `max_waiting`. Usually they do not, because failing keys would stop all
-    /// others. But a program lowers the prefetch to keep to a limit of its broker, and a fixed one cannot grow.
+    /// Returns true if retries in place and the messages behind them count toward `max_waiting`. Usually they do not, because
+    /// failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and a fixed one cannot grow.
     #[inline]
     pub(in crate::consumer) fn counts_retries(&self) -> bool {
         self.max_waiting < Prefetch::DEFAULT_MAX || self.fixed_prefetch.is_some()

@@ -18,4 +18,9 @@ async fn delete(broker: &Broker, customers: Vec<u64>) -> Result<u64> {
     messages.plan_delete().await?.run().await
 }
 
+/// This would also select the customer of one pair with the cause of another.
+fn select(letters: DeadLetters, pairs: Vec<(u64, String)>) -> DeadLetters {
+    letters.any_of(pairs, |letters, (customer, cause)| letters.key(customer).cause(cause))
+}
+
 fn main() {}
