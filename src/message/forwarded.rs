@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use twox_hash::XxHash3_128;
 use uuid::Uuid;
 
 use super::amqp::Properties;
@@ -53,8 +54,10 @@ impl Message {
     }
 
     /// Returns a hash of all that can address or describe the work, apart from the id.
-    pub(crate) fn content_digest(&self) -> Uuid {
+    pub(crate) fn content_digest(&self) -> [u8; 16] {
+        // The SHA-1 of a large body would cost as much as its publish.
         let mut digest = Digest::default();
+        digest.add(XxHash3_128::oneshot(self.body()).to_be_bytes());
         let properties = self.metadata::<Properties>();
         let route = self.route();
         for text in [
@@ -75,6 +78,6 @@ impl Message {
         for (name, value) in self.headers().iter().filter(|(name, _)| is_lasting(name)) {
             digest.add_header(name, value);
         }
-        digest.finish(&Uuid::new_v5(&Uuid::nil(), self.body()))
+        XxHash3_128::oneshot(&digest.0).to_be_bytes()
     }
 }

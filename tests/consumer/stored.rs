@@ -36,16 +36,16 @@ async fn forwarded_messages_have_the_ids_of_format_8() {
     let memory = forward(order()).await;
     assert_eq!(
         ids(&memory, "parcels"),
-        ["b458822e-bc94-5122-a657-459d2032b47a", "e6f2861e-6b5f-571d-8f71-40db014dac8d"]
+        ["972325b2-f21a-5578-9bae-8ed3ce44a25f", "918a08af-b50e-57ee-b17f-d4a708b4c286"]
     );
-    assert_eq!(ids(&memory, "letters"), ["2a39cf69-2d08-586f-a289-9443e1c860da"]);
+    assert_eq!(ids(&memory, "letters"), ["f15d40ea-1e31-5a44-a401-3638b4dd9e5f"]);
 }
 
 /// Format 1 derived its ids from the name of a worker. `Forward` has no such name, so it can only read these ids.
 #[tokio::test]
 async fn a_message_that_format_1_has_forwarded_is_forwarded_again() {
     let memory = forward(order().with_id("bd910eef-5eed-519f-8cf4-9649aa8fdcaf")).await;
-    assert_eq!(ids(&memory, "letters"), ["82e32595-4d0e-5dce-bdb4-4d2e688dcf99"]);
+    assert_eq!(ids(&memory, "letters"), ["58c0becb-6bc6-5c69-b2b2-2450cecf1c92"]);
 }
 
 #[tokio::test]

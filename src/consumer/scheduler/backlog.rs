@@ -19,8 +19,8 @@ type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
 ///
-/// A message takes a turn of its key while it waits for its route, or is ready, delayed or started. A key has a line exactly while one of its
-/// turns is taken. Messages wait in a line only while all turns are. The counts cover all collections.
+/// A message takes a turn of its key while it waits for its route, or is ready, delayed or started. A key has a line exactly
+/// while one of its turns is taken. Messages wait in a line only while all turns are. The counts cover all collections.
 #[derive(Default)]
 pub(super) struct Backlog {
     ready: Queue,

@@ -38,7 +38,7 @@ fn own_id(input: &Input<'_>, Outgoing { queue, message, .. }: &Outgoing) -> Uuid
     }
     match message.chosen_id() {
         Some(id) => digest.add([b"id ", id.as_bytes()].concat()),
-        None => digest.add([b"content ", &message.content_digest().as_bytes()[..]].concat()),
+        None => digest.add([b"content ", &message.content_digest()[..]].concat()),
     }
     digest.finish(&NAMESPACE)
 }
