@@ -29,7 +29,7 @@ fn normalize(errors: &str) -> String {
     for line in errors.lines().take_while(|line| !line.starts_with("error: aborting")) {
         is_in_list &= line.starts_with("        ");
         let line = line.trim_start_matches(|character: char| character == ' ' || character.is_ascii_digit());
-        if !is_in_list && !line.starts_with("--> ") {
+        if !is_in_list && !line.starts_with("--> ") && !line.starts_with("::: ") {
             text = text + line + "\n";
         }
         is_in_list |= line.starts_with("= help: the following other types");
