@@ -68,7 +68,7 @@ async fn the_streams_of_one_loop_wait_together_for_a_frozen_broker() {
         assert!(took < Duration::from_secs(12), "{took:?}");
     })
     .await;
-    assert_ne!(logs.count("may be redelivered and handled again"), 0, "{}", logs.text());
+    assert_ne!(logs.count("may be redelivered late"), 0, "{}", logs.text());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
