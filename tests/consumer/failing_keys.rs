@@ -40,7 +40,8 @@ async fn they_also_pass_the_messages_behind_the_retries() {
 
 #[tokio::test]
 async fn the_stall_names_the_limit_that_the_retries_have_filled() {
-    let limits: [(fn(Consumer) -> Consumer, _, _); 2] = [
+    type Limit = fn(Consumer) -> Consumer;
+    let limits: [(Limit, _, _); 2] = [
         (|consumer| consumer.max_prefetch_bytes(100 << 10), "have filled `max_prefetch_bytes`;", 2_116),
         (|consumer| consumer.max_prefetch(100), "have filled `max_prefetch`;", 116),
     ];
