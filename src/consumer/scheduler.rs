@@ -23,7 +23,7 @@ mod rules;
 mod tests;
 
 use std::mem::{replace, take};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 pub(super) use gate::Mode;
 pub(super) use isolation::Standing;
@@ -50,7 +50,8 @@ use crate::source::{Nack, Prefetch};
 const MAX_SETTLING: usize = 4_096;
 
 /// The memory that the consumer needs beside a message. It counts for those beyond `max_waiting`, or millions could fit.
-const OVERHEAD_BYTES: usize = 1_024;
+/// The default limit in bytes then also ends before RabbitMQ's largest prefetch of 65,535.
+const OVERHEAD_BYTES: usize = 2_048;
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -84,6 +85,7 @@ pub(super) struct Scheduler {
     has_retried: bool,
     /// The number of messages for which the limits of the source have further room.
     further_prefetch: usize,
+    next_key_search: Option<Instant>,
     /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -364,9 +366,14 @@ impl Scheduler {
         Some((keys, if is_large { "max_prefetch_bytes" } else { "max_prefetch" }))
     }
 
-    /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message.
-    pub(super) fn key_that_blocks_partition(&self) -> Option<&FailingKey> {
-        (self.rules.is_partitioned && self.cannot_grow()).then(|| self.failing_key(false))?
+    /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message. The search covers
+    /// all keys, so after one, the answer is `None` for a second.
+    pub(super) fn key_that_blocks_partition(&mut self, now: Instant) -> Option<&FailingKey> {
+        if !self.rules.is_partitioned || !self.cannot_grow() || self.next_key_search > Some(now) {
+            return None;
+        }
+        self.next_key_search = Some(after(now, Duration::from_secs(1)));
+        self.failing_key(false)
     }
 
     /// Returns false if the suspicion is too weak for a further isolation.
@@ -471,6 +478,7 @@ impl Scheduler {
             isolator: Isolator::default(),
             has_retried: false,
             further_prefetch: 0,
+            next_key_search: None,
             is_pausing: false,
             receiving: 0,
             running: 0,

@@ -116,7 +116,11 @@ pub(super) fn retry_in_place(control: &Control, mut in_flight: Box<InFlight>) {
         });
         state.delay(in_flight, due);
         follow_retries(control, state);
-        state.scheduler.key_that_blocks_partition().filter(|key| key.is_lasting(now)).map(ToString::to_string)
+        state
+            .scheduler
+            .key_that_blocks_partition(now)
+            .filter(|key| key.is_lasting(now))
+            .map(ToString::to_string)
     });
     // The other partitions can go on, so the consumer may report no stall.
     if let Some(key) = blocked {
