@@ -29,6 +29,8 @@ mod scan;
 pub(crate) mod schedules;
 mod sources;
 mod survey;
+#[doc(hidden)] // shown as `windlass::topology`
+pub mod topology;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -67,11 +69,11 @@ pub(crate) use survey::{Estimates, Presence, Purpose, Remark, ReportedFlow, Retr
 
 use self::sources::OpenSources;
 use crate::clock::Clock;
-use crate::connection::Compression;
+use crate::codec::queue::{check_existing_name, missing};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::trace::Spans;
-use crate::queue::{check_existing_name, missing};
+use crate::network::connection::Compression;
 use crate::source::{MessageSource, ReadStats, SourceOptions, describe};
 
 /// A connection to a broker. Clones share it.

@@ -4,6 +4,8 @@
 
 #![allow(clippy::disallowed_methods)]
 
+#[doc(hidden)] // shown as `windlass::backoff`
+pub mod backoff;
 mod calls;
 mod controlled;
 mod real_time;

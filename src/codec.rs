@@ -96,6 +96,8 @@ pub(crate) mod compression;
 mod confluent;
 mod decompress;
 #[cfg(feature = "json")]
+pub(crate) mod field;
+#[cfg(feature = "json")]
 mod field_path;
 #[cfg(feature = "json")]
 mod json;
@@ -104,6 +106,8 @@ mod lz4;
 mod optional;
 #[cfg(feature = "protobuf")]
 mod protobuf;
+#[doc(hidden)] // shown as `windlass::queue`
+pub mod queue;
 #[cfg(feature = "json")]
 mod redacted;
 mod schema_id;

@@ -18,8 +18,12 @@ mod callee;
 mod clocked;
 mod consumers;
 mod control;
+#[doc(hidden)] // shown as `windlass::deliveries`
+pub mod deliveries;
 mod drain;
 mod event;
+#[cfg(feature = "metrics")]
+pub(crate) mod exporters;
 pub(crate) mod feed;
 mod handle;
 mod idle;
@@ -40,7 +44,6 @@ mod release;
 mod report;
 mod reserver;
 mod retry_limits;
-mod retry_policy;
 mod running;
 mod scheduler;
 mod setters;
@@ -67,6 +70,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+pub use crate::handler::retry_policy::RetryPolicy;
 pub use batch::BatchConsumer;
 pub use consumers::Consumers;
 pub use event::ConsumerEvent;
@@ -77,7 +81,6 @@ pub use keys::field_key;
 pub use keys::header_key;
 pub use on_result::{default_on_error, default_on_result};
 pub use progress::{Progress, Stall, StallReason};
-pub use retry_policy::RetryPolicy;
 pub use signal::{run, shutdown_signal};
 pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
 
@@ -91,10 +94,10 @@ use self::setters::setters;
 use self::settings::Settings;
 use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
+use crate::codec::queue::Queue;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Decoder, Done, Forward, Handler, HandlerError};
 use crate::message::Message;
-use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
 
 /// Runs a handler for each message of a source, and settles the message according to the result.

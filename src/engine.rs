@@ -13,6 +13,8 @@ mod allowance;
 mod batches;
 mod budget;
 mod buffer;
+mod check;
+mod checks;
 mod crashes;
 mod delayed;
 mod driver;
@@ -21,23 +23,10 @@ mod facts;
 mod fetch;
 mod guard;
 mod holds;
-#[cfg(any(
-    feature = "bullmq",
-    feature = "json",
-    feature = "kafka",
-    feature = "nats",
-    feature = "postgres",
-    feature = "redis",
-    feature = "sqlite",
-    feature = "sqs"
-))]
-pub mod json;
 mod key_watch;
 mod keys;
 mod lease;
 pub(crate) mod log;
-mod look;
-mod looks;
 mod pace;
 mod parallel;
 mod receive;
@@ -60,9 +49,21 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+#[cfg(any(
+    feature = "bullmq",
+    feature = "json",
+    feature = "kafka",
+    feature = "nats",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqlite",
+    feature = "sqs"
+))]
+#[doc(inline)]
+pub use crate::source::json;
+pub use checks::{Findings, Look};
 pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
 pub use facts::SourceFacts;
-pub use looks::{Findings, Look};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
 pub use retry_store::{RetryStore, WaitingRetry};

@@ -3,6 +3,9 @@
 mod escaped;
 mod fix;
 mod panic;
+#[doc(hidden)]
+pub mod text;
+pub(crate) mod warnings;
 
 use std::error::Error as StdError;
 use std::fmt;

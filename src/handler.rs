@@ -14,7 +14,11 @@ mod guard;
 mod inner;
 mod name;
 mod policies;
+pub(crate) mod retry_policy;
 pub(crate) mod route_policy;
+#[cfg(feature = "json")]
+#[doc(hidden)] // shown as `windlass::router`
+pub mod router;
 pub(crate) mod routes;
 mod state;
 #[cfg(feature = "tower")]

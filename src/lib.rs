@@ -113,64 +113,50 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(not(feature = "kafka"), forbid(unsafe_code))]
 
-#[cfg(feature = "admin")]
-pub mod admin;
-pub mod backoff;
-pub mod broker;
-pub mod clock;
-pub mod codec;
-#[cfg(feature = "conformance")]
-pub mod conformance;
-pub mod connection;
-pub mod consumer;
-#[cfg_attr(not(feature = "crash-test"), path = "crash_test/disabled.rs")]
-pub mod crash_test;
-#[cfg(test)]
-mod defaults_page;
-pub mod deliveries;
-mod drivers;
-pub mod engine;
+// The layers, from the top. Each imports only from those above it: `docs/reference/design.md` describes them.
 pub mod error;
-#[cfg(feature = "metrics")]
-mod exporters;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
-#[cfg(all(any(doc, doctest), feature = "json"))]
-pub mod guide;
-pub mod handler;
-pub mod inbox;
-pub mod message;
-#[cfg(feature = "metrics")]
-pub mod metrics;
-mod network;
-mod open;
-mod operations;
-#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
-pub mod outbox;
+
+pub mod clock;
+
 mod precompiled;
-pub mod queue;
-#[cfg(feature = "json")]
-pub mod router;
+
+pub mod message;
+
+mod network;
+
+pub mod codec;
+
+pub mod source;
+
+pub mod broker;
+
+pub mod handler;
+
 #[cfg(feature = "schedule")]
 pub mod schedule;
-pub mod source;
-#[doc(hidden)]
-pub mod text;
-pub mod topology;
+
+pub mod consumer;
+
 #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 pub mod transaction;
-mod warnings;
 
+pub mod engine;
+
+mod drivers;
+
+mod tools;
+
+mod testing;
+
+// The modules that users find at the top of the crate. Those of a public layer are hidden in that layer.
 #[doc(inline)]
-pub use broker::Broker;
+pub use broker::topology;
 #[doc(inline)]
-pub use consumer::{BatchConsumer, ConsumerHandle, Consumers, QueueConsumer, run, shutdown_signal};
+pub use clock::backoff;
 #[doc(inline)]
-pub use deliveries::MessageSourceExt;
-#[cfg(feature = "amqp10")]
-pub use drivers::amqp10;
-#[cfg(feature = "bullmq")]
-pub use drivers::bullmq;
+pub use codec::queue;
+#[doc(inline)]
+pub use consumer::deliveries;
 #[cfg(feature = "kafka")]
 pub use drivers::kafka;
 pub use drivers::memory;
@@ -178,34 +164,67 @@ pub use drivers::memory;
 pub use drivers::nats;
 #[cfg(feature = "postgres")]
 pub use drivers::postgres;
+#[cfg(feature = "admin")]
+pub use drivers::rabbitmq::admin;
+#[cfg(feature = "amqp10")]
+pub use drivers::rabbitmq::amqp10;
 #[cfg(feature = "rabbitmq")]
-pub use drivers::rabbitmq;
+pub use drivers::rabbitmq::amqp091 as rabbitmq;
+#[cfg(feature = "bullmq")]
+pub use drivers::redis::bullmq;
 #[cfg(feature = "redis")]
-pub use drivers::redis;
+pub use drivers::redis::streams as redis;
 #[cfg(feature = "sqlite")]
 pub use drivers::sqlite;
 #[cfg(feature = "sqs")]
 pub use drivers::sqs;
+#[cfg(feature = "json")]
+#[doc(inline)]
+pub use handler::router;
+pub use network::connection;
+#[cfg(feature = "conformance")]
+pub use testing::conformance;
+pub use testing::crash_test;
+#[cfg(any(test, fuzzing))]
+pub use testing::fuzz;
+#[cfg(all(any(doc, doctest), feature = "json"))]
+pub use testing::guide;
+#[cfg(feature = "dashboard")]
+pub use tools::dashboard;
+#[cfg(feature = "json")]
+pub use tools::json_lines;
+#[cfg(feature = "metrics")]
+pub use tools::metrics;
+pub use tools::{dead_letters, live, overview};
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+#[doc(inline)]
+pub use transaction::{inbox, outbox};
+
+// Only for the CLI, which is a separate crate.
+#[doc(hidden)]
+pub use error::text;
+#[doc(hidden)]
+pub use tools::transfer;
+
+// The names that most programs use.
+#[doc(inline)]
+pub use broker::Broker;
+#[doc(inline)]
+pub use codec::queue::{Queue, Topic};
+#[doc(inline)]
+pub use consumer::deliveries::MessageSourceExt;
+#[doc(inline)]
+pub use consumer::{BatchConsumer, ConsumerHandle, Consumers, QueueConsumer, run, shutdown_signal};
+pub use drivers::open::{ConnectRequest, Connector, open, register_scheme};
 #[doc(inline)]
 pub use error::{Error, ErrorKind, Result};
+#[cfg(feature = "json")]
+#[doc(inline)]
+pub use handler::router::Router;
 #[doc(inline)]
 pub use handler::{BatchContext, Context, Handler, HandlerError};
 #[doc(inline)]
 pub use message::Message;
-pub use open::{ConnectRequest, Connector, open, register_scheme};
-#[cfg(feature = "dashboard")]
-pub use operations::dashboard;
-#[cfg(feature = "json")]
-pub use operations::json_lines;
-// Only for the CLI, which is a separate crate.
-#[doc(hidden)]
-pub use operations::transfer;
-pub use operations::{dead_letters, live, overview};
-#[doc(inline)]
-pub use queue::{Queue, Topic};
-#[cfg(feature = "json")]
-#[doc(inline)]
-pub use router::Router;
 #[cfg(feature = "schedule")]
 #[doc(inline)]
 pub use schedule::Schedule;

@@ -5,8 +5,6 @@ pub(crate) mod amqp;
 mod conversions;
 mod crashes;
 mod expiration;
-#[cfg(feature = "json")]
-pub(crate) mod field;
 mod forwarded;
 mod headers;
 mod id;
@@ -39,7 +37,7 @@ use self::crashes::CrashFacts;
 use self::id::IdOrigin;
 use self::jitter::JitterSeed;
 use self::random_id::Id;
-use crate::backoff::RetryRule;
+use crate::clock::backoff::RetryRule;
 
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;

@@ -1,5 +1,6 @@
 //! URLs, sockets, TLS and HTTP, for the drivers, the schema registry and `admin`.
 
+pub mod connection;
 #[cfg(feature = "_http")]
 pub(crate) mod http;
 pub(crate) mod passwords;

@@ -37,10 +37,10 @@ use self::publisher::Publisher;
 use crate::broker::Broker;
 use crate::broker::schedules::{Definition, START};
 use crate::clock::tracked;
+use crate::codec::queue::check_name;
 use crate::error::Result;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::queue::check_name;
 
 /// The times at which a message is published. Each of them is a *tick*. The [module](self) has an example.
 ///

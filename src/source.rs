@@ -13,6 +13,18 @@ mod drops;
 pub(crate) mod expiry;
 #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
 mod foreign_failure;
+#[cfg(any(
+    feature = "bullmq",
+    feature = "json",
+    feature = "kafka",
+    feature = "nats",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqlite",
+    feature = "sqs"
+))]
+#[doc(hidden)] // shown as `windlass::engine::json`
+pub mod json;
 mod keeper;
 mod keys;
 pub(crate) mod last_step;

@@ -29,6 +29,10 @@
 //! With any other client, such as diesel, pass the values of a [`Row`] to the statement
 //! [`Outbox::POSTGRES`](crate::outbox::Outbox::POSTGRES) or [`Outbox::SQLITE`](crate::outbox::Outbox::SQLITE).
 
+#[doc(hidden)] // shown as `windlass::inbox`
+pub mod inbox;
+#[doc(hidden)] // shown as `windlass::outbox`
+pub mod outbox;
 mod row;
 #[cfg(feature = "sqlite")]
 mod rusqlite;

@@ -10,6 +10,7 @@ use super::refusals::{
     cannot_convert, cannot_declare, cannot_deduplicate, cannot_key, cannot_limit, cannot_list,
     cannot_request, cannot_route, cannot_schedule, unsupported,
 };
+use super::topology::Topology;
 use super::{
     Binding, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish, PublishOnce,
     Published, RegisterSchedule, Registration, Reservation, Routed, Survey, View, Visitor,
@@ -18,7 +19,6 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
-use crate::topology::Topology;
 
 /// The number of messages in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

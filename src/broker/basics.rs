@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::creation::CREATE;
 use super::{Broker, Publish, QueueStats, name_queue};
 use crate::codec::Codec;
+use crate::codec::queue::{Queue, check_name};
 use crate::error::Result;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::queue::{Queue, check_name};
 use crate::source::{MessageSource, SourceOptions};
 
 /// # The basics

@@ -4,9 +4,9 @@ use std::io;
 
 use super::Broker;
 use crate::codec::compression::{MAX_BYTES, encoding_header};
-use crate::connection::Compression;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::network::connection::Compression;
 
 /// The size up to which a body is not worth compressing.
 const MIN_BYTES: usize = 1_024;

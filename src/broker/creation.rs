@@ -3,9 +3,9 @@
 use futures::future::BoxFuture;
 
 use super::Broker;
+use crate::codec::queue::{check_existing_name, check_name};
 use crate::error::{Error, Result};
 use crate::precompiled::Precompiled;
-use crate::queue::{check_existing_name, check_name};
 
 pub(super) const CREATE: &str = "create queue";
 

@@ -1,8 +1,8 @@
 //! Declares a topology.
 
 use super::Broker;
+use super::topology::{DECLARE, Topology};
 use crate::error::Result;
-use crate::topology::{DECLARE, Topology};
 
 /// # Topologies
 impl Broker {

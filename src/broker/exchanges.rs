@@ -2,11 +2,11 @@
 
 use futures::FutureExt;
 
+use super::topology::delayed::{DELAYED_EXCHANGE, asks_for_delay};
 use super::{Binding, Broker, Routed};
+use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};
-use crate::queue::check_name;
-use crate::topology::delayed::{DELAYED_EXCHANGE, asks_for_delay};
 
 /// # Exchanges
 impl Broker {

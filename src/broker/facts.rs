@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::refusals::cannot_prioritize;
 use super::{FindCaveats, LiveFacts};
+use crate::codec::queue::dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, cannot_expire, refuse_expiration};
-use crate::queue::dead_letter_queue;
 use crate::source::{Body, DeadLetter, SourceOptions};
 
 /// Takes an operation and a text, and returns an error if the broker cannot use the text.

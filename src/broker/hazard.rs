@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::text;
+use crate::error::text;
 
 /// The settings that threaten the messages of one queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Broker;
+use crate::codec::queue::{check_name, is_dead_letter_queue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{check_name, is_dead_letter_queue};
 
 const CREATE: &str = "create keyed queue";
 const CONVERT: &str = "convert queue";

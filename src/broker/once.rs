@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{Broker, PublishOnce, name_queue};
 use crate::clock::LONGEST_WAIT;
+use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::check_name;
 
 /// The longest key in bytes. With the name of its queue, it fits into an index of PostgreSQL.
 const LONGEST_KEY: usize = 1_024;

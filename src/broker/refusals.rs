@@ -1,8 +1,8 @@
 //! The errors for operations that a broker lacks. The memory broker returns the same ones when it imitates that broker.
 
 use super::Reservation;
+use super::topology::DECLARE;
 use crate::error::{Error, ErrorKind, Fix};
-use crate::topology::DECLARE;
 
 fn refusal(operation: &'static str, fix: &'static str) -> Error {
     Error::new(ErrorKind::Unsupported, operation).with_message(fix)

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::exchanges::{check_exchange, unroutable};
 use super::refusals::cannot_request;
 use super::{Broker, Routed, name_queue};
+use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route, split_reply_address};
-use crate::queue::check_name;
 
 const REQUEST: &str = "request";
 

@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use super::refusals::cannot_schedule;
 use super::{Broker, RegisterSchedule, Registration, name_queue};
+use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::check_name;
 
 pub(crate) const START: &str = "start schedule";
 

@@ -1,7 +1,7 @@
 //! A rate limit that processes share through a broker.
 
 mod acquire;
-mod outlook;
+mod forecast;
 mod pause;
 mod permits;
 mod refusal;
@@ -28,8 +28,8 @@ use self::spacing::Spacing;
 use self::store_clock::StoreClock;
 use super::Broker;
 use crate::clock::{Clock, LONGEST_WAIT};
+use crate::error::warnings::WarningLimit;
 use crate::error::{Error, ErrorKind, Result};
-use crate::warnings::WarningLimit;
 
 const LOG: &str = "windlass::shared_limit";
 

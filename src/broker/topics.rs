@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::Broker;
 use crate::codec::Codec;
+use crate::codec::queue::{Topic, check_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};
-use crate::queue::{Topic, check_name};
 use crate::source::{MessageSource, describe};
 
 /// # Topics and exclusive queues

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::compression::{label_words, plain_body_within};
 use crate::error::BoxError;
+use crate::error::text::Charset;
 use crate::message::Message;
-use crate::text::Charset;
 
 impl Charset {
     /// Returns the charset of the content type, or else that of the content encoding, where Spring AMQP and Celery put it.

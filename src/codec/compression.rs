@@ -12,10 +12,11 @@ mod zstd;
 use std::borrow::Cow;
 
 use super::charset;
-pub(crate) use super::size::MAX_BYTES;
 use crate::error::BoxError;
+use crate::error::text::Charset;
 use crate::message::Message;
-use crate::text::Charset;
+
+pub(crate) use super::size::MAX_BYTES;
 
 /// The content encoding of a body that a codec has decompressed.
 const IDENTITY: &str = "identity";

@@ -13,7 +13,7 @@ use serde::de::{
 };
 use serde_path_to_error::{Path, Segment, Track};
 
-use crate::text::shorten;
+use crate::error::text::shorten;
 
 /// The number of characters of a path that an error shows.
 const LONGEST_PATH: usize = 200;

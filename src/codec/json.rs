@@ -12,8 +12,8 @@ use super::schema_id::SPRING_BATCH;
 use super::size::{MAX_BYTES, check_size};
 use super::{Codec, Json, json_error};
 use crate::error::BoxError;
+use crate::error::text::Charset;
 use crate::message::Message;
-use crate::text::Charset;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {

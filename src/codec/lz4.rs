@@ -8,8 +8,8 @@ use super::Codec;
 use super::charset::in_content_encoding;
 use super::compression::{LZ4_MAGIC, MAX_BYTES, label_words, with_plain_body};
 use crate::error::BoxError;
+use crate::error::text::Charset;
 use crate::message::Message;
-use crate::text::Charset;
 
 /// The number of bytes that one compressed byte can stand for.
 const MAX_RATIO: usize = 255;

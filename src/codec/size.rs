@@ -23,7 +23,7 @@ pub(crate) fn check_size(message: &Message, max: usize) -> Result<(), TooLarge> 
 
 #[test]
 fn the_manual_has_the_default() {
-    crate::defaults_page::assert_row(&[
+    crate::testing::defaults_page::assert_row(&[
         "the size of a body, also after decompression",
         &format!("{} MiB", MAX_BYTES >> 20),
     ]);

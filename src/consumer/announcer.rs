@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use rustc_hash::FxHashMap;
 
 use super::control::Control;
+#[cfg(feature = "metrics")]
+use super::exporters::{Gauge, count, register};
 use super::progress::{Progress, Stall, StallReason};
 use super::status::Status;
 use crate::clock::earliest;
 use crate::error::Escaped;
-#[cfg(feature = "metrics")]
-use crate::exporters::{Gauge, count, register};
+use crate::error::warnings::{Alarm, WarningLimit, limited_warn};
 use crate::source::SourceState;
 use crate::source::crashes::neighbours::explain_suspect_of;
-use crate::warnings::{Alarm, WarningLimit, limited_warn};
 
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);

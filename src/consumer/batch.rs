@@ -13,17 +13,17 @@ use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::on_result::erase;
-use super::retry_policy::RetryPolicy;
 use super::scheduler::RateLimit;
 use super::setters::setters;
 use super::settings::Settings;
 use super::status::ShutdownReport;
 use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
+use crate::codec::queue::Queue;
 use crate::error::Result;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{BatchHandler, CircuitBreaker, Decoder, HandlerError};
 use crate::message::Message;
-use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
 
 /// Runs a handler for [batches](crate::guide::concurrency#batches) of messages, and settles each message by its result.

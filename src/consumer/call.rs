@@ -18,11 +18,11 @@ use super::lifecycle;
 use super::on_result::{OnResult, Output, default_on_error};
 use super::span::{self, LOG};
 use super::verdict::Verdict;
+use crate::error::warnings::limited_error;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
 use crate::message::Message;
 use crate::source::{Cause, Nack, Settlement};
-use crate::warnings::limited_error;
 
 /// The result for one message.
 struct Ended {

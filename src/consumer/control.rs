@@ -18,7 +18,6 @@ use super::event::ConsumerEvent;
 use super::in_flight::{InFlight, Notes, RouteTurn};
 use super::log::ResultLog;
 use super::progress::Progress;
-use super::retry_policy::RetryPolicy;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Rules, Scheduler};
 use super::spare_boxes::SpareBoxes;
@@ -27,12 +26,13 @@ use super::status::{ShutdownReport, Stats, Status};
 use super::successes::Successes;
 use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
+use crate::error::warnings::WarningLimit;
 use crate::error::{Chain, Error, Escaped};
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Record, Routes};
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
-use crate::warnings::WarningLimit;
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";

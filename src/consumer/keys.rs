@@ -15,10 +15,10 @@ use super::in_flight::Place;
 use super::probe::Probe;
 use super::scheduler::Order;
 use crate::error::panic_text;
+use crate::error::warnings::limited_error;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
 use crate::source::key_facts;
-use crate::warnings::limited_error;
 
 /// The number of first messages without a key after which the function is probably wrong.
 const KEYLESS_WARNING: u32 = 10;

@@ -9,12 +9,12 @@ use super::in_flight::{InFlight, Notes, RouteTurn};
 use super::span::LOG;
 use super::verdict::Verdict;
 use crate::clock::after;
+use crate::codec::queue::is_dead_letter_queue;
+use crate::error::warnings::limited_warn;
 use crate::handler::{Outcome, Record};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Delivery, Nack, RetryInPlace, Settlement, expiry, key_facts};
-use crate::warnings::limited_warn;
 
 /// The number of attempts in a full batch. Most failures have nothing to do with the messages.
 const FULL_ATTEMPTS: u32 = 2;

@@ -10,10 +10,10 @@ use parking_lot::{Mutex, MutexGuard};
 use self::failing::FailingMessages;
 use super::verdict::CallFailure;
 use crate::clock::Clock;
+use crate::error::warnings::{WarningLimit, limited_event, limited_warn};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, Nack, Settlement, SourceState, log_dead_letter};
-use crate::warnings::{WarningLimit, limited_event, limited_warn};
 
 /// The target of these lines.
 pub(super) const LOG: &str = "windlass::consumer::reporter";

@@ -8,7 +8,7 @@ use super::control::{Control, Reach};
 use super::running::LostMessage;
 use super::span::LOG;
 use crate::error::Escaped;
-use crate::warnings::limited_warn;
+use crate::error::warnings::limited_warn;
 
 /// Never returns.
 pub(super) async fn run(control: Arc<Control>) {

@@ -13,9 +13,9 @@ use super::report::report;
 use super::scheduler::Scheduler;
 use super::status::{PauseReason, Status, ThrottleReason};
 use super::verdict::Verdict;
+use crate::error::warnings::limited_warn;
 use crate::error::{Chain, Escaped, catch_async};
 use crate::source::{Nack, Receipt};
-use crate::warnings::limited_warn;
 
 /// Carries out one release after another. Never returns.
 pub(super) async fn run(control: Arc<Control>) {

@@ -15,11 +15,11 @@ use super::log::LOG;
 use super::progress::StallReason;
 use super::scheduler::Scheduler;
 use super::verdict::Verdict;
+use crate::error::warnings::limited_error;
 use crate::error::{Chain, Error, ErrorKind, Result, catch_async};
 use crate::handler::{CallEvent, HandlerError, Outcome, emit};
 use crate::source::crashes::Losses;
 use crate::source::{Nack, Settlement};
-use crate::warnings::limited_error;
 
 /// A message from further in the future has a wrong time, such as milliseconds in place of seconds.
 const MAX_SKEW: Duration = Duration::from_secs(60);

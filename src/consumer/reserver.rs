@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::control::{Control, View};
 use super::progress::StallReason;
 use super::status::Status;
-use crate::backoff::Backoff;
 use crate::broker::SharedLimit;
+use crate::clock::backoff::Backoff;
 use crate::clock::within;
+use crate::error::warnings::limited_warn;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::warnings::limited_warn;
 
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));

@@ -1,7 +1,7 @@
 //! Warns of the limits of a broker that end the retries of a message sooner than its policy.
 
 use super::log::LOG;
-use super::retry_policy::RetryPolicy;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::source::crashes::MAX_DELIVERIES;
 use crate::source::{MessageSource, RetryLimits, SourceState};
 

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 
 use super::call::Caller;
 use super::callee::Callee;
-use super::clocked;
 use super::control::{Control, LOG, Program};
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
@@ -19,14 +18,14 @@ use super::on_result::OnResult;
 #[cfg(feature = "crash-test")]
 use super::probe::{self, Probed, ProbedConsumer};
 use super::retry_limits::check_retries;
-use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
-use super::supervisor;
+use super::{clocked, supervisor};
 use crate::broker::SharedLimit;
 use crate::clock::tracked;
+use crate::codec::queue::is_dead_letter_queue;
 use crate::error::Result;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{CircuitBreaker, Observer, Routes};
-use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::MAX_DELIVERIES;
 use crate::source::{
     MessageSource, Prefetch, Reader, SourceState, adapt, describe, engine_state, key_facts, tell_engine,

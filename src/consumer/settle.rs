@@ -15,12 +15,12 @@ use super::lifecycle::small_batch;
 use super::log::LOG;
 use super::report::{self, Settling};
 use super::scheduler::Order;
-use crate::backoff::Backoff;
 use crate::clock::after;
+use crate::clock::backoff::Backoff;
+use crate::codec::queue::is_dead_letter_queue;
+use crate::error::warnings::limited_warn;
 use crate::error::{Escaped, catch, catch_async};
-use crate::queue::is_dead_letter_queue;
 use crate::source::{Nack, REQUEUE_PAUSES, RetryInPlace, Settlement, settle};
-use crate::warnings::limited_warn;
 
 pub(super) struct Settler {
     pub(super) control: Arc<Control>,

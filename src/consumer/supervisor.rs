@@ -12,22 +12,16 @@ use tokio::task::{JoinError, JoinSet};
 use super::call::Caller;
 use super::control::{Control, LOG, View};
 use super::drain::{Tasks, drain};
-use super::idle;
 use super::keys::KeyOf;
-use super::losses;
-use super::neighbours;
 use super::progress::StallReason;
-use super::release;
-use super::report;
-use super::reserver;
 use super::settle::Settler;
 use super::status::{ShutdownReport, Status};
-use super::watcher;
 use super::worker::Workers;
+use super::{idle, losses, neighbours, release, report, reserver, watcher};
 use crate::broker::SharedLimit;
 use crate::clock::tracked;
+use crate::error::warnings::limited_error;
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
-use crate::warnings::limited_error;
 
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use super::on_result::default_nack;
-use super::retry_policy::RetryPolicy;
 use crate::error::Chain;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{CircuitState, HandlerError, Outcome};
 use crate::message::Message;
 use crate::source::crashes::PoisonIds;

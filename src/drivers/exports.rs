@@ -18,17 +18,29 @@ struct Native {
 const DRIVERS: &[Native] = &[
     Native { name: "numbers", export: export_numbers, import: import_numbers },
     #[cfg(feature = "amqp10")]
-    Native { name: "amqp10", export: crate::amqp10::export, import: crate::amqp10::import },
+    Native {
+        name: "amqp10",
+        export: crate::drivers::rabbitmq::amqp10::export,
+        import: crate::drivers::rabbitmq::amqp10::import,
+    },
     #[cfg(feature = "bullmq")]
-    Native { name: "bullmq", export: crate::bullmq::export, import: crate::bullmq::import },
+    Native {
+        name: "bullmq",
+        export: crate::drivers::redis::bullmq::export,
+        import: crate::drivers::redis::bullmq::import,
+    },
     #[cfg(feature = "kafka")]
-    Native { name: "kafka", export: crate::kafka::export, import: crate::kafka::import },
+    Native { name: "kafka", export: crate::drivers::kafka::export, import: crate::drivers::kafka::import },
     #[cfg(feature = "nats")]
-    Native { name: "nats", export: crate::nats::export, import: crate::nats::import },
+    Native { name: "nats", export: crate::drivers::nats::export, import: crate::drivers::nats::import },
     #[cfg(feature = "redis")]
-    Native { name: "redis", export: crate::redis::export, import: crate::redis::import },
+    Native {
+        name: "redis",
+        export: crate::drivers::redis::streams::export,
+        import: crate::drivers::redis::streams::import,
+    },
     #[cfg(feature = "sqs")]
-    Native { name: "sqs", export: crate::sqs::export, import: crate::sqs::import },
+    Native { name: "sqs", export: crate::drivers::sqs::export, import: crate::drivers::sqs::import },
 ];
 
 fn export_numbers(message: &Message) -> Option<HeaderValue> {
@@ -46,7 +58,7 @@ fn import_numbers(message: Message, exported: &HeaderValue) -> Option<Message> {
 pub(crate) fn export(message: &Message) -> Headers {
     let mut headers = message.headers().clone();
     #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-    for (name, value) in crate::drivers::rabbitmq_rules::withheld_headers(message) {
+    for (name, value) in crate::drivers::rabbitmq::rules::withheld_headers(message) {
         // The others are about the place of the message in this queue.
         if Message::WITHHELD.contains(&name) {
             headers.insert(name, value);

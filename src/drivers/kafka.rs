@@ -5,7 +5,7 @@
 //!
 #![cfg_attr(
     all(doc, not(doctest), feature = "json"),
-    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../testing/guide/links.md"),
     doc = include_str!("../../docs/reference/kafka.md")
 )]
 

@@ -39,14 +39,14 @@ pub(crate) use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, until};
-use crate::drivers::calls::Calls;
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::facts::BrokerKind;
+use crate::codec::queue::dead_letter_queue;
+use crate::drivers::shared::calls::Calls;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::facts::BrokerKind;
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
-use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, describe};
 
 /// Opens `memory:`.

@@ -5,7 +5,7 @@
 //!
 #![cfg_attr(
     all(doc, not(doctest), feature = "json"),
-    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../testing/guide/links.md"),
     doc = include_str!("../../docs/reference/nats.md")
 )]
 
@@ -25,7 +25,6 @@ mod errors;
 pub(crate) mod fuzz;
 mod handshake;
 mod login;
-mod look;
 mod message;
 mod names;
 mod options;
@@ -36,6 +35,7 @@ mod publisher;
 mod pull;
 mod queues;
 mod receiver;
+mod recheck;
 mod recipients;
 mod registry;
 mod replicas;
@@ -54,7 +54,7 @@ pub(crate) use self::message::{export, import};
 use self::options::Options;
 pub(crate) use self::options::join_urls;
 use crate::broker::Broker;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 
 const LOG: &str = "windlass::nats";

@@ -5,7 +5,7 @@
 //!
 #![cfg_attr(
     all(doc, not(doctest), feature = "json"),
-    doc = include_str!("../guide/links.md"),
+    doc = include_str!("../testing/guide/links.md"),
     doc = include_str!("../../docs/reference/postgres.md")
 )]
 
@@ -56,10 +56,10 @@ pub use tokio_postgres::Config;
 use self::message::Token;
 use self::options::Options;
 use crate::broker::Broker;
-use crate::connection::Settings;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
+use crate::network::connection::Settings;
 use crate::network::url::{invalid, split_scheme};
 use crate::precompiled::Precompiled;
 

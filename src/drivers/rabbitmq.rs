@@ -1,68 +1,54 @@
-//! RabbitMQ, over AMQP 0-9-1.
+//! All that windlass knows about RabbitMQ: both of its protocols, and its management API.
 //!
-//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp://`. The
-//! [guide](crate::guide::brokers::rabbitmq) introduces this broker, and its reference follows here.
-//!
-#![cfg_attr(
-    all(doc, not(doctest), feature = "json"),
-    doc = include_str!("../guide/links.md"),
-    doc = include_str!("../../docs/reference/rabbitmq.md")
-)]
+//! | module | job |
+//! |---|---|
+//! | `facts` | what RabbitMQ can do, and what it refuses. The memory broker imitates it with them |
+//! | `rules` | the headers, priorities and limits that both protocols follow |
+//! | `delay` | the wait queues, in which retries and delayed messages wait |
+//! | `restore` | declares exchanges, queues and bindings again after a lost connection |
+//! | `connect`, `publish`, `declare`, `inspect`, `consume` | the jobs of the AMQP 0-9-1 driver |
+//! | `message`, `client`, `backend` | its messages, the connections that its jobs share, and its `Backend` |
+//! | `amqp091` | its public module, `windlass::rabbitmq` |
+//! | `amqp10` | the AMQP 1.0 driver |
+//! | `admin` | the management API |
 
-mod acks;
+pub(super) mod facts;
+
+// For both protocols.
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+mod delay;
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+mod restore;
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(super) mod rules;
+
+// For AMQP 0-9-1.
+#[cfg(feature = "rabbitmq")]
 mod backend;
-mod browse;
-mod changes;
-mod channel;
-mod checks;
+#[cfg(feature = "rabbitmq")]
 mod client;
-mod config;
-mod connection;
-mod consumer_tag;
-mod creation;
-mod declarer;
-mod deletion;
-mod difference;
-mod driver;
-mod errors;
-mod failing;
-#[cfg(any(test, fuzzing))]
+#[cfg(feature = "rabbitmq")]
+mod connect;
+#[cfg(feature = "rabbitmq")]
+mod consume;
+#[cfg(feature = "rabbitmq")]
+mod declare;
+#[cfg(all(any(test, fuzzing), feature = "rabbitmq"))]
 pub(crate) mod fuzz;
-mod guard;
-mod keyed;
-mod lanes;
-mod last_deliveries;
-mod log_growth;
-mod login;
-mod marker;
+#[cfg(feature = "rabbitmq")]
+mod inspect;
+#[cfg(feature = "rabbitmq")]
 mod message;
-mod object;
-mod options;
-mod outgoing;
-mod outlets;
-mod peer;
-mod pool;
-mod prefetch;
-mod probes;
-mod profile;
-mod publisher;
-mod renewal;
-mod replies;
-mod requeues;
-mod retry_marker;
-mod returns;
-mod sorting;
-mod subscription;
-mod tenure;
-mod topic;
-mod variants;
-mod wait_queues;
+#[cfg(feature = "rabbitmq")]
+mod publish;
 
-pub use config::Config;
-pub use message::Properties;
-pub use options::RabbitMq;
-pub(crate) use options::connect;
+// Public at the top of the crate.
+#[cfg(feature = "admin")]
+pub mod admin;
+#[cfg(feature = "rabbitmq")]
+pub mod amqp091;
+#[cfg(feature = "amqp10")]
+pub mod amqp10;
 
-use self::backend::broker;
-
+#[cfg(feature = "rabbitmq")]
 const LOG: &str = "windlass::rabbitmq";

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::checks::{Findings, Look};
 use super::facts::SourceFacts;
-use super::looks::{Findings, Look};
 use super::retry_store::WaitingRetry;
 use crate::error::{Error, Result};
 use crate::message::Message;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::driver::Driver;
 use super::shared::{LOG, Shared};
+use crate::error::warnings::limited_warn;
 use crate::message::Message;
 use crate::source::{DropGuard, Nack, Receipt};
-use crate::warnings::limited_warn;
 
 impl<D: Driver> Shared<D> {
     /// Guards a receipt that goes to a wrapper. The result must not be dropped with the lock of the engine held.

@@ -12,9 +12,9 @@ use super::pace::MAX_AHEAD;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
+use crate::error::warnings::limited_warn;
 use crate::error::{ErrorKind, Result};
 use crate::source::{Delivery, Issuer, Prefetch};
-use crate::warnings::limited_warn;
 
 impl<D: Driver> Shared<D> {
     /// Waits until `deliver` takes something from the buffer. The caller has room for `wanted` messages.

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backoff::Backoff;
 use crate::clock::after;
+use crate::clock::backoff::Backoff;
+use crate::error::warnings::{Alarm, WarningLimit};
 use crate::error::{Error, ErrorKind};
-use crate::warnings::{Alarm, WarningLimit};
 
 /// The delay before a dead letter is offered again to a queue that refused it.
 pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);

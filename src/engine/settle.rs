@@ -18,9 +18,9 @@ use super::reply::{Reply, Results, first_error};
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Pending, Phase};
 use crate::clock::{after, within};
+use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
 use crate::source::{DeadLetter, Loss, Nack, Receipt, Settlement};
 
 /// The pause before a dead letter is sent again that could neither be moved nor delayed. Other messages go on.

@@ -25,11 +25,11 @@ use super::recovery::{Call, is_unreachable};
 use super::retry_store::RetryStore;
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
+use crate::codec::queue::is_dead_letter_queue;
+use crate::error::warnings::WarningLimit;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
 use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
-use crate::warnings::WarningLimit;
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";

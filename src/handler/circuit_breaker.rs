@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
 use super::HandlerError;
-use crate::backoff::Backoff;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, after};
 
 /// The calls within this fraction of a window share an entry, which bounds the memory.

@@ -10,9 +10,9 @@ use self::pipeline::{Outgoing, Pipeline};
 use super::{Context, Handler, HandlerError, InnerHandler};
 use crate::broker::Broker;
 use crate::codec::Codec;
+use crate::codec::queue::Queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::Queue;
 
 /// Messages that a handler returns, to be published before its own message is acked.
 ///

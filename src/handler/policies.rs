@@ -7,9 +7,9 @@ use super::concurrency::{Concurrency, Limit};
 use super::event::{CallEvent, Observer, Outcome, emit};
 use super::guard::{caught, guarded};
 use super::{CircuitBreaker, Context, Handler, HandlerError, InnerHandler};
-use crate::backoff::{Backoff, seed};
+use crate::clock::backoff::{Backoff, seed};
 use crate::error::BoxError;
-use crate::warnings::{WarningLimit, limited_error};
+use crate::error::warnings::{WarningLimit, limited_error};
 
 type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 

@@ -14,8 +14,8 @@ use rustc_hash::FxHashMap;
 use super::concurrency::Concurrency;
 use super::guard::caught;
 use super::route_policy::RoutePolicy;
+use crate::error::text::cut;
 use crate::message::Message;
-use crate::text::cut;
 
 /// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
 #[cfg(feature = "json")]

@@ -9,8 +9,8 @@ use tower::timeout::error::Elapsed;
 
 use super::failure::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
+use crate::error::warnings::{WarningLimit, limited_error};
 use crate::error::{BoxError, Chain, Escaped};
-use crate::warnings::{WarningLimit, limited_error};
 
 /// Returns a handler that calls a `tower::Service` with the payload.
 ///

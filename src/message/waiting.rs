@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
 use super::{HeaderValue, Message};
-use crate::text::shorten;
+use crate::error::text::shorten;
 
 /// The length at which the error is cut. A retry must fit wherever a dead letter does.
 const MAX_ERROR_CHARACTERS: usize = 250;

@@ -8,8 +8,8 @@ use reqwest::{Client, RequestBuilder, StatusCode};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
+use super::connection::Verify;
 use super::tls::{self, Trust};
-use crate::connection::Verify;
 use crate::error::{BoxError, Chain};
 
 /// The largest reply. A schema has up to about 1 MB, and the description of a queue lists all its consumers.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::text::Charset;
+use crate::error::text::Charset;
 
 /// The size of the largest file. The CA bundle of an operating system has up to 1 MiB.
 const MAX_MIB: u64 = 4;

@@ -20,7 +20,7 @@ pub(crate) use files::Encryption;
 
 use self::provider::provider;
 use self::verifier::Verifier;
-use crate::connection::Verify;
+use super::connection::Verify;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The authorities of the system. They are read once, because they are in hundreds of files.

@@ -13,8 +13,8 @@ use jiff::tz::TimeZone;
 
 use crate::broker::schedules::START;
 use crate::clock::LONGEST_WAIT;
+use crate::error::text::shorten;
 use crate::error::{Error, ErrorKind, Result};
-use crate::text::shorten;
 
 pub(super) const HOUR: i64 = 3_600_000;
 

@@ -5,13 +5,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::calendar::{Calendar, duration, millis};
 use super::cursor::Cursor;
-use crate::backoff::Backoff;
 use crate::broker::schedules::Definition;
 use crate::broker::{Broker, Once};
 use crate::clock::Clock;
+use crate::clock::backoff::Backoff;
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::warnings::{WarningLimit, limited_warn};
 
 const LOG: &str = "windlass::schedule";
 

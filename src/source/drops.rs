@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use super::retention::within_retention;
 use super::{Cause, Nack, SourceState};
-use crate::backoff::Backoff;
 use crate::clock::Clock;
+use crate::clock::backoff::Backoff;
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::message::{Message, RecentMessages};
-use crate::warnings::{WarningLimit, limited_warn};
 
 const LOG: &str = "windlass::deliveries";
 

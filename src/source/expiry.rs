@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use super::DeadLetter;
 use super::settlement::{Cause, Nack};
 use crate::clock::Clock;
+use crate::codec::queue::is_dead_letter_queue;
 use crate::message::{Message, withheld_expiration};
-use crate::queue::is_dead_letter_queue;
 
 /// The code of the cause. RabbitMQ has the same one for a message that expires in its queue.
 pub(crate) const EXPIRED: &str = "expired";

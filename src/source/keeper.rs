@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, engine_state};
 use crate::clock::{Clock, Sleep, after, earliest};
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
-use crate::warnings::{WarningLimit, limited_warn};
 
 /// The target of logs about leases.
 const LOG: &str = "windlass::consumer::worker";

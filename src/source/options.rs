@@ -2,8 +2,8 @@
 
 use super::Risk;
 use crate::broker::Broker;
+use crate::codec::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 
 /// The options of a source, for [`Broker::source_with`](crate::Broker::source_with).
 ///

@@ -3,8 +3,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backoff::Backoff;
-use crate::text::cut;
+use crate::clock::backoff::Backoff;
+use crate::error::text::cut;
 
 /// The pauses of a worker or a loop after messages that returned at once, in a row. Without them, one such message could
 /// keep it busy.

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use crate::codec::Codec;
-use crate::engine::json;
+use crate::codec::queue::{Queue, check_name};
 use crate::error::Result;
 use crate::message::{Message, refuse_expiration};
-use crate::queue::{Queue, check_name};
+use crate::source::json;
 
 const OPERATION: &str = "create row";
 
@@ -42,7 +42,7 @@ impl Row {
         message.check_priority_header()?;
         refuse_expiration(OPERATION, &message, "a database cannot store an expiration")?;
         #[cfg(feature = "bullmq")]
-        if message.metadata::<crate::bullmq::JobOptions>().is_some() {
+        if message.metadata::<crate::drivers::redis::bullmq::JobOptions>().is_some() {
             use crate::error::{Error, ErrorKind};
             let text =
                 "a database cannot store `JobOptions`; remove them, and set a `retry_policy` on the consumer";
@@ -63,7 +63,7 @@ impl Row {
     }
 
     fn edit(self, change: impl FnOnce(Message) -> Message) -> Self {
-        let message = crate::outbox::note_group(change(self.message));
+        let message = super::outbox::note_group(change(self.message));
         let Ok(properties) = write(&message) else {
             unreachable!("only a float can fail, and the others were written before");
         };

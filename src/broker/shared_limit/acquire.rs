@@ -9,8 +9,8 @@ use super::refusal::Hindrance;
 use super::slots::{Slot, Slots};
 use super::{LOG, SharedLimit};
 use crate::clock::Clock;
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Escaped, Result};
-use crate::warnings::{WarningLimit, limited_warn};
 
 /// The time without a slot after which a rival gets a warning, as it is a stall in a consumer.
 const WARN_AFTER: Duration = Duration::from_secs(30);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::schedule::{Pause, Reservation};
 use super::{LOG, SharedLimit, check_name};
 use crate::broker::Broker;
+use crate::error::warnings::limited_warn;
 use crate::error::{Escaped, Result};
-use crate::warnings::limited_warn;
 
 /// Long enough for a daily quota. After it, the next call asks the service again.
 const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::slots::Reply;
-use crate::backoff::Backoff;
 use crate::clock::after;
+use crate::clock::backoff::Backoff;
 
 /// The time before the next free slot at which a process asks again. It varies, so that the nearest one does not always win.
 const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);

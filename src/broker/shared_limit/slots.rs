@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::outlook::{Closure, Outlook};
+use super::forecast::{Closure, Outlook};
 use super::refusal::{Hindrance, Refusal};
 use super::schedule::{Grant, Refund, Reservation};
 use super::spacing::Spacing;

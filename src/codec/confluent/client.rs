@@ -18,10 +18,10 @@ use super::registry::{Login, SchemaRegistry};
 use super::schema::{Registered, Schema};
 use crate::clock::{Clock, within};
 use crate::codec::SchemaId;
+use crate::error::text::shorten;
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
-use crate::text::shorten;
 
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";

@@ -6,11 +6,11 @@ use futures::future::BoxFuture;
 
 use super::BatchConsumer;
 use crate::codec::Text;
-use crate::consumer::retry_policy::RetryPolicy;
-use crate::defaults_page::{assert_row, time};
 use crate::error::Result;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{BatchContext, HandlerError};
 use crate::source::{Delivery, MessageSource, Nack, Receipt};
+use crate::testing::defaults_page::{assert_row, time};
 
 struct Unused;
 

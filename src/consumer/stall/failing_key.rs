@@ -29,7 +29,7 @@ impl FailingKey {
         error: &Cause,
         streak: Streak,
     ) -> Self {
-        let text = text.map(|text| crate::text::shorten(text, LONGEST_TEXT));
+        let text = text.map(|text| crate::error::text::shorten(text, LONGEST_TEXT));
         let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
         Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
     }

@@ -11,7 +11,7 @@ use super::clients::Clients;
 use super::errors::Request;
 use super::names::Topic;
 use crate::broker::{Presence, Remark};
-use crate::drivers::memo::Memo;
+use crate::drivers::shared::memo::Memo;
 use crate::error::{Chain, Escaped, Result};
 
 /// The time limit for describing a group. The request waits for all brokers, so it fails while one is down.

@@ -25,12 +25,12 @@ use crate::broker::{
     Retries, Survey, Totals, View, Visitor,
 };
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
+use crate::codec::queue::is_dead_letter_queue;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions, describe};
 
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.

@@ -12,10 +12,10 @@ use super::names::{Role, Topic, Topics};
 use super::retries::Retries;
 use crate::broker::Broker;
 use crate::clock::{SystemClock, within};
+use crate::codec::queue::is_dead_letter_queue;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
 use crate::source::{DeadLetter, Destination, SourceOptions};
 
 /// The time limit for a dead letter on another broker. The engine gives up on a whole batch after 10 s.

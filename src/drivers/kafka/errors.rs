@@ -5,8 +5,8 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use super::names::{Role, Topic};
 use super::options::STRATEGY;
 use super::signals::BadBatch;
+use crate::codec::queue::missing;
 use crate::error::{Error, ErrorKind};
-use crate::queue::missing;
 
 /// Phrases with which a broker refuses a login because of a quota. Amazon MSK says "Too many connects".
 ///

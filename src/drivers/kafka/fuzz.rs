@@ -6,8 +6,8 @@ use super::message::{Incoming, Outgoing, read};
 use super::names::{Role, Topic};
 use super::options::Options;
 use super::packed::{Packed, RawHeader};
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::fuzzing::{Parser, fields, join, must, numbered};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::fuzzing::{Parser, fields, join, must, numbered};
 use crate::error::Result;
 use crate::message::Message;
 

@@ -13,8 +13,8 @@ use super::other_groups::check_deletion;
 use super::replicas::{Replicas, Replication};
 use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, within};
+use crate::codec::queue::{is_dead_letter_queue, origin_of};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::queue::{is_dead_letter_queue, origin_of};
 use crate::source::SourceOptions;
 
 /// The changes to the topics of one cluster.

@@ -13,10 +13,10 @@ use super::LOG;
 use super::message::millis;
 use super::options::Sasl;
 use crate::clock::{Clock, SystemClock};
-use crate::connection::Credentials;
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::connecting::jwt;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::jwt;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::network::connection::Credentials;
 use crate::network::url::{invalid, wrong_value};
 
 /// The time limit for the runtime. The credentials function has a shorter one.

@@ -12,10 +12,10 @@ use super::names::{Role, Topic};
 use super::packed::{Packed, RawHeader};
 use super::record::{KEY, Record, TOMBSTONE};
 use crate::broker::Copying;
-use crate::engine::json::{read_value, write_value};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
+use crate::source::json::{read_value, write_value};
 
 const CONTENT_TYPE: &str = "content-type";
 const CONTENT_ENCODING: &str = "content-encoding";

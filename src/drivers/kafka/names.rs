@@ -6,8 +6,8 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::selection::is_several;
+use crate::codec::queue::{dead_letter_queue, origin_of};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{dead_letter_queue, origin_of};
 use crate::source::SourceOptions;
 
 const LONGEST_TOPIC: usize = 249;

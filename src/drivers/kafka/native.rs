@@ -11,7 +11,7 @@ mod headers;
 mod logs;
 mod requests;
 mod token;
-mod topic_ids;
+pub(super) mod topic_ids;
 
 pub(super) use flush::skip_linger;
 pub(super) use headers::raw_headers;

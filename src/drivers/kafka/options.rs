@@ -10,11 +10,11 @@ use rdkafka::types::RDKafkaConfRes;
 
 use super::names::{Names, Role, Topic, check_topic};
 use super::signals;
-use crate::connection::{Tls, Verify};
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::codec::queue::check_name;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::connection::{Tls, Verify};
 use crate::network::url::{Url, invalid, wrong_value};
-use crate::queue::check_name;
 
 pub(super) const PORT: u16 = 9092;
 pub(super) const STRATEGY: &str = "partition.assignment.strategy";
@@ -513,8 +513,8 @@ fn the_wait_for_handlers_ends_before_that_of_the_group() {
 
 #[test]
 fn the_manual_has_the_defaults() {
-    use crate::connection::Settings;
-    use crate::defaults_page::{assert_row, time};
+    use crate::network::connection::Settings;
+    use crate::testing::defaults_page::{assert_row, time};
 
     let options = Options::take(&mut Endpoint::new(Settings::new("kafka://host")).unwrap()).unwrap();
     assert_row(&["Kafka", &time(options.publish_limit), "none"]);

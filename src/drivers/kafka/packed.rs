@@ -11,7 +11,7 @@ use rdkafka::message::BorrowedMessage;
 use smallvec::SmallVec;
 
 use super::native::raw_headers;
-use crate::drivers::escaping::escape;
+use crate::drivers::shared::escaping::escape;
 
 /// The length that stands for null. No field of a record has 4 GiB.
 const NULL: u32 = u32::MAX;

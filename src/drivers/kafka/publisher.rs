@@ -26,11 +26,11 @@ use super::native::skip_linger;
 use super::options::DEFAULT_LINGER_MS;
 use super::threads::{TICK, Thread, end_here};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::connecting::reconnect::{Link, Reconnecting};
-use crate::drivers::publishing::gate::{OnOutage, Route};
-use crate::drivers::publishing::outcome::not_sent;
-use crate::drivers::publishing::size::check_size;
-use crate::drivers::publishing::window::{Place, Window};
+use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
+use crate::drivers::shared::publishing::gate::{OnOutage, Route};
+use crate::drivers::shared::publishing::outcome::not_sent;
+use crate::drivers::shared::publishing::size::check_size;
+use crate::drivers::shared::publishing::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The size of all unconfirmed records, in KiB.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use regex_lite::Regex;
 
 use super::names::is_topic_and_group;
+use crate::codec::queue::{is_dead_letter_queue, origin_of};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{is_dead_letter_queue, origin_of};
 
 /// The queues behind a name. No topic has a comma or a `^` in its name.
 pub(super) enum Selection {

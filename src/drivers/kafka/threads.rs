@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::thread_logs::with_logs;
+use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The longest time for which a thread waits before it looks at its stop signal.

@@ -4,10 +4,10 @@
 
 use std::ops::RangeInclusive;
 
+use crate::broker::topology::standard::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
+use crate::broker::topology::{BindingSpec, DECLARE, QueueSpec};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::HeaderValue;
-use crate::topology::standard::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
-use crate::topology::{BindingSpec, DECLARE, QueueSpec};
 
 /// Ten years in milliseconds.
 const LONGEST_EXPIRY: i64 = 315_360_000_000;

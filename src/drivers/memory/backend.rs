@@ -11,18 +11,18 @@ use super::driver::{Access, MemoryDriver};
 use super::store::{Bookmark, Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
 use crate::broker::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
+use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
 use crate::broker::{
     Backend, Binding, BrokerFacts, Change, Grant, Key, ListedQueue, Pause, Publish, PublishOnce, Published,
     QueueStats, RegisterSchedule, Registration, Reservation, Routed, Schedule, Survey, View, Visitor,
 };
 use crate::clock::Clock;
-use crate::drivers::contract::facts::{BrokerKind, Keying, Routing};
+use crate::codec::queue::{is_dead_letter_queue, taken};
+use crate::drivers::shared::facts::{BrokerKind, Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, is_reply_address};
-use crate::queue::{is_dead_letter_queue, taken};
 use crate::source::{DeadLetter, MessageSource};
-use crate::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
 
 pub(super) struct Connection {
     pub(super) memory: MemoryBroker,

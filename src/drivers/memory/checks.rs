@@ -2,10 +2,10 @@
 
 use super::store::Store;
 use crate::broker::View;
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::facts::nats::{self, DEFAULT_GROUP};
+use crate::codec::queue::{origin_of, taken};
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::facts::nats::{self, DEFAULT_GROUP};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{origin_of, taken};
 
 /// Returns the refusal of the imitated broker, unless it has an ability.
 pub(super) fn ability(has_it: bool, refusal: impl FnOnce() -> Error) -> Result<()> {

@@ -3,10 +3,10 @@
 use std::fmt::Display;
 
 use super::arguments;
+use crate::broker::topology::routing::is_same_value;
+use crate::broker::topology::{Conflict, ExchangeSpec, QueueSpec};
 use crate::error::Result;
 use crate::message::{HeaderValue, Headers};
-use crate::topology::routing::is_same_value;
-use crate::topology::{Conflict, ExchangeSpec, QueueSpec};
 
 pub(super) fn check_exchange(declared: &ExchangeSpec, existing: &ExchangeSpec) -> Result<()> {
     check_setting(declared, "type", &declared.kind, &existing.kind)?;

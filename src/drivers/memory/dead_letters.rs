@@ -4,7 +4,7 @@ use std::sync::Once;
 use std::time::Instant;
 
 use super::store::{Queue, QueueSettings, Store};
-use crate::drivers::contract::facts::amqp::dead_letters::DeadLetterPlan;
+use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::SourceOptions;

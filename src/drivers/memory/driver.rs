@@ -11,15 +11,15 @@ use super::Shared;
 use super::dead_letters::DeadLettering;
 use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
 use crate::broker::Broker;
+use crate::broker::topology::QueueSpec;
 use crate::clock::{LONGEST_WAIT, within};
+use crate::codec::queue::taken;
 use crate::engine::{Action, Driver, EditMarker, Fetch, RetryStore, SortedQueue, SourceFacts, WaitingRetry};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::taken;
 use crate::source::{
     Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, RetryLimits, Settlement, SourceOptions,
 };
-use crate::topology::QueueSpec;
 
 /// The time limit for a dead letter to another broker.
 const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(5);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::arguments::check_topic_key;
+use crate::broker::topology::routing::{MATCH_MODE, STANDARD_EXCHANGES};
+use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec};
 use crate::error::{Error, ErrorKind, Result};
-use crate::topology::routing::{MATCH_MODE, STANDARD_EXCHANGES};
-use crate::topology::{BindingSpec, DECLARE, ExchangeSpec};
 
 /// The exchanges of a broker. Each has a type that [`check_type`] accepts, and the destination of each binding exists.
 #[derive(Default)]

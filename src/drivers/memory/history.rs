@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use crate::engine::Action;
 use crate::error::ErrorKind;
+use crate::error::text::cut;
 use crate::message::Message;
 use crate::source::{DeadLetter, Nack, Settlement};
-use crate::text::cut;
 
 const MAX_ENTRIES: usize = 10_000;
 

@@ -6,7 +6,7 @@ use std::time::{Instant, SystemTime};
 use super::store::{Operation, Store};
 use crate::broker::{Once, PublishOnce, Published, RegisterSchedule, Registration};
 use crate::clock::after;
-use crate::drivers::contract::facts::{BrokerKind, nats};
+use crate::drivers::shared::facts::{BrokerKind, nats};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The number of expired keys that a new key removes. More than one, so that the keys of a burst go away.

@@ -33,16 +33,16 @@ use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::broker::Schedule;
+use crate::broker::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem};
 use crate::clock::{Clock, after, earliest};
-use crate::drivers::contract::facts::amqp::priorities::Levels;
-use crate::drivers::contract::facts::{BrokerKind, HeaderFormat, Returning, Routing};
+use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing};
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+use crate::drivers::shared::facts::{BrokerKind, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::message::amqp::Properties;
-use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 use crate::source::Settlement;
-use crate::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem};
 
 /// An operation that [`MemoryQueue::fail_next`](super::MemoryQueue::fail_next) can make fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

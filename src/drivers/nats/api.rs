@@ -18,7 +18,7 @@ use super::errors::{Refusal, reserved_key, unready};
 use super::names;
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::publishing::size::check_size;
+use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time after which a question is asked again. During an election, no server answers it.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::LOG;
 use super::api::Api;
 use super::connection::{self, Session};
 use super::driver::NatsDriver;
@@ -16,20 +15,20 @@ use super::publisher::Publisher;
 use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
-use super::{activity, browse, changes, queues};
+use super::{LOG, activity, browse, changes, queues};
 use crate::broker::{
     Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
     RegisterSchedule, Registration, Routed, Survey, View, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::connecting::dialer::{Dialer, log_events};
-use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
-use crate::drivers::exclusive::{Owner, Owners};
+use crate::codec::queue::check_name;
+use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
+use crate::drivers::shared::connecting::reconnect::Reconnecting;
+use crate::drivers::shared::exclusive::{Owner, Owners};
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
 use crate::error::Result;
 use crate::message::Message;
-use crate::queue::check_name;
 use crate::source::MessageSource;
 
 struct Nats {

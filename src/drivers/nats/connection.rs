@@ -22,8 +22,8 @@ use super::output::Output;
 use super::servers::Servers;
 use super::wire::{self, Frame, Operation};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::connecting::dialer::Watch;
-use crate::drivers::connecting::reconnect::{Link, Reconnecting};
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::socket::Socket;
 

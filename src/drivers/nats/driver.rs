@@ -8,14 +8,14 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::LOG;
-use super::look::Lookout;
 use super::names::Names;
 use super::pool::PooledConnection;
 use super::pull::LONG_WAIT;
 use super::receiver::{Receiver, Token};
+use super::recheck::Lookout;
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::contract::facts::BrokerKind;
+use crate::drivers::shared::facts::BrokerKind;
 use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;

@@ -7,8 +7,8 @@ use super::message::{self, Block, Place};
 use super::names;
 use super::options::Options;
 use super::wire::{self, Frame, Operation};
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::fuzzing::{PROPERTIES, Parser, assert_same, join, must, numbered};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::fuzzing::{PROPERTIES, Parser, assert_same, join, must, numbered};
 use crate::error::Result;
 use crate::message::{Headers, Message};
 

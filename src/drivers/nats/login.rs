@@ -8,11 +8,11 @@ use nkeys::KeyPair;
 use serde::Serialize;
 
 use super::options::Options;
-use crate::connection::Credentials;
 use crate::error::Result;
+use crate::error::text::Charset;
+use crate::network::connection::Credentials;
 use crate::network::small_file;
 use crate::network::url::invalid;
-use crate::text::Charset;
 
 /// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
 #[derive(Clone, Default, Serialize)]

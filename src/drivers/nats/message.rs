@@ -8,12 +8,11 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use super::names;
 use super::wire::{self, Frame};
 use crate::broker::Copying;
-use crate::drivers::escaping::{escape, text};
-use crate::drivers::publishing::deduplication::deduplication_id;
-use crate::engine::json;
+use crate::drivers::shared::escaping::{escape, text};
+use crate::drivers::shared::publishing::deduplication::deduplication_id;
 use crate::error::Result;
 use crate::message::{HeaderValue, Headers, Message, Route};
-use crate::source::DeadLetter;
+use crate::source::{DeadLetter, json};
 
 const ID: &str = "windlass-id";
 const PROPERTIES: &str = "windlass-properties";

@@ -2,14 +2,15 @@
 
 use percent_encoding::percent_decode_str;
 
-use crate::drivers::contract::facts::nats::check_group;
-pub(super) use crate::drivers::contract::facts::nats::{
+use crate::codec::queue::{check_name, dead_letter_queue};
+use crate::drivers::shared::exclusive::Ownership;
+use crate::drivers::shared::facts::nats::check_group;
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::{Destination, SourceOptions};
+
+pub(super) use crate::drivers::shared::facts::nats::{
     DEFAULT_GROUP, check_length, check_subject, check_window, is_literal_subject, stream, subject,
 };
-use crate::drivers::exclusive::Ownership;
-use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{check_name, dead_letter_queue};
-use crate::source::{Destination, SourceOptions};
 
 /// The end of the name of a topic's stream.
 const TOPIC: &str = "=topic";

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::names::is_literal_subject;
 use crate::clock::LONGEST_WAIT;
-use crate::connection::{Settings, Tls};
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::connection::{Settings, Tls};
 use crate::network::url::{Address, Url, invalid, split_scheme, wrong_value};
 
 /// The shortest `ack_wait`. A fetch uses up a part of it.

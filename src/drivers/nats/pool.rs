@@ -16,7 +16,7 @@ use super::connection::{self, Session};
 use super::pull::Room;
 use super::servers::Servers;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::connecting::reconnect::Reconnecting;
+use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The number of sources that share a connection. Each has up to two subscriptions, which an account can limit.

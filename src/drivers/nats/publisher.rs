@@ -11,26 +11,25 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
-use super::claims;
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, reserved_key, unready};
 use super::message::{self, Block, SCHEDULE, SCHEDULE_TARGET};
 use super::names::{self, Names, redrive_queue};
-use super::parts;
 use super::queues::is_private;
 use super::recipients::Recipients;
 use super::registry::NatsRegistry;
 use super::subjects::{Subjects, matches};
+use super::{claims, parts};
 use crate::broker::{Once, Published};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
-use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::exclusive::Owners;
-use crate::drivers::publishing::gate::{OnOutage, Route};
-use crate::drivers::publishing::line::{Line, Ticket};
-use crate::drivers::publishing::window::Window;
+use crate::codec::queue::missing;
+use crate::drivers::shared::connecting::reconnect::Reconnecting;
+use crate::drivers::shared::exclusive::Owners;
+use crate::drivers::shared::publishing::gate::{OnOutage, Route};
+use crate::drivers::shared::publishing::line::{Line, Ticket};
+use crate::drivers::shared::publishing::window::Window;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
 
@@ -432,7 +431,7 @@ fn found_no_stream(error: &Error) -> bool {
 
 #[test]
 fn the_manual_has_the_defaults() {
-    use crate::defaults_page::{assert_row, time};
+    use crate::testing::defaults_page::{assert_row, time};
 
     assert_row(&["NATS", &time(DEFAULT_LIMIT), &time(super::queues::DEFAULT_LEASE)]);
 }

@@ -9,8 +9,8 @@ use super::connection::Session;
 use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, replicas, twins};
 use crate::clock::{Clock, SystemClock, after};
+use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
 use crate::error::{Error, ErrorKind, Fix, Result};
-use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
 
 pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 

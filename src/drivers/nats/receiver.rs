@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::LOG;
 use super::api::Api;
 use super::connection::Session;
 use super::delivery::{Epoch, Numbers};
@@ -19,12 +18,12 @@ use super::pool::PooledConnection;
 use super::pull::{Pulled, Puller};
 use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
-use super::{parts, retention};
+use super::{LOG, parts, retention};
 use crate::clock::{Clock, SystemClock, after};
+use crate::codec::queue::taken;
 use crate::engine::Fetch;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::queue::taken;
 
 /// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
 /// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.

@@ -19,11 +19,10 @@ use super::claims::{self, PAUSE, REMOVAL_LEASE, live_reader, owned_config, owner
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
-use super::replicas;
-use super::{LOG, queues, twins};
+use super::{LOG, queues, replicas, twins};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::connecting::reconnect::Reconnecting;
-use crate::drivers::exclusive::{Ownership, Registry};
+use crate::drivers::shared::connecting::reconnect::Reconnecting;
+use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const SWEEP: &str = "remove expired queues";

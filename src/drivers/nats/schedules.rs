@@ -11,7 +11,7 @@ use super::connection::LIMIT;
 use super::{LOG, names, replicas};
 use crate::broker::{RegisterSchedule, Registration};
 use crate::clock::{SystemClock, within};
-use crate::drivers::publishing::schedules::{expiry, registration};
+use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
 /// No queue has this stream, because their names escape `=`.

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::handshake::{self, Access, Opened, Server};
 use super::options::{DEFAULT_PORT, Options};
 use crate::clock::{SystemClock, within};
-use crate::drivers::connecting::dialer::{Dialer, combine};
+use crate::drivers::shared::connecting::dialer::{Dialer, combine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Host};
 

@@ -13,16 +13,15 @@ use futures::{FutureExt, StreamExt};
 
 use super::api::Api;
 use super::connection::Session;
-use super::message;
 use super::names::{self, Names};
-use super::parts;
 use super::pull::Puller;
 use super::receiver::{Delivered, Hazards, Receiver, Token};
+use super::{message, parts};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
+use crate::codec::queue::missing;
 use crate::engine::{Action, log};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing;
 use crate::source::{Cause, DeadLetter};
 
 /// The time for which commands are repeated, and the time limit for a copy.

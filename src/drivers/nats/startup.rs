@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::LOG;
 use super::errors::is_unready;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::connecting::endpoint::{Endpoint, STARTUP_LIMIT};
+use crate::drivers::shared::connecting::endpoint::{Endpoint, STARTUP_LIMIT};
 use crate::error::{Chain, Escaped, Result};
 
 const PAUSE: Duration = Duration::from_millis(250);

@@ -26,12 +26,12 @@ use crate::broker::{
     PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
-use crate::drivers::exclusive::{Owner, Owners};
-use crate::drivers::publishing::batcher::Batcher;
-use crate::drivers::retention::Retention;
-use crate::drivers::retention::trimmer::Trimmer;
+use crate::drivers::shared::exclusive::{Owner, Owners};
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
+use crate::drivers::shared::publishing::batcher::Batcher;
+use crate::drivers::shared::retention::Retention;
+use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{LastKeyFacts, MessageSource};
@@ -327,7 +327,7 @@ impl Backend for PostgresBackend {
 
 #[test]
 fn the_manual_has_the_defaults() {
-    use crate::defaults_page::{assert_row, time};
+    use crate::testing::defaults_page::{assert_row, time};
 
     assert_row(&["PostgreSQL", &time(LIMIT), &time(LEASE)]);
 }

@@ -14,8 +14,8 @@ use super::priorities::{Index, levels, priority, with_priority};
 use super::queues::{is_missing, live_queues, name_missing};
 use super::{bookmark, progress};
 use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Remark, Survey, View, Visitor};
+use crate::codec::queue::missing;
 use crate::error::Result;
-use crate::queue::missing;
 
 const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 

@@ -15,9 +15,9 @@ use super::priorities::{Index, index_columns};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::{missing, taken};
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{missing, taken};
 
 /// The number of dead rows in one queue that deserves a warning.
 const TOO_MANY: u32 = 10_000;

@@ -1,8 +1,7 @@
 //! Fetches and settles the messages of one source.
 
-use std::collections::BTreeSet;
-use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
+use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Weak};
@@ -27,14 +26,14 @@ use super::pool::{SETTLING, closed};
 use super::priorities::{self, Index, Priorities};
 use super::queues;
 use super::statements::{ACK, RowKey, SETTLE};
-use crate::backoff::Backoff;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::progress::ProgressWriter;
-use crate::drivers::retention::trimmer::Trimmer;
+use crate::codec::queue::{missing, taken};
+use crate::drivers::shared::progress::ProgressWriter;
+use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{missing, taken};
 use crate::source::{Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, Settlement};
 
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll

@@ -2,7 +2,7 @@
 
 use super::Config;
 use super::options::Options;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 
 /// Has no variables, no home folder and no service, so that no file is read.

@@ -12,8 +12,8 @@ use super::schema;
 use super::session::Profile;
 use crate::broker::{KeyCounts, RetryingKey};
 use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::{dead_letter_queue, missing};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{dead_letter_queue, missing};
 
 /// The time by which the `due_at` of a parked message is late.
 pub(super) const PARKING: Duration = Duration::from_secs(43_800_000 * 3_600);

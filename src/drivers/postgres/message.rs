@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use tokio_postgres::Row;
 
 use super::errors::classify;
-use crate::engine::json;
+use crate::codec::queue::missing;
 use crate::error::Result;
 use crate::message::Message;
-use crate::queue::missing;
+use crate::source::json;
 
 /// Identifies one delivery of a row.
 #[derive(Clone)]

@@ -16,10 +16,10 @@ use super::publisher::{NewRow, Publisher, confirm};
 use super::queues::is_missing;
 use super::server::Server;
 use super::session::{Profile, Session};
-use crate::backoff::Backoff;
 use crate::broker::{Once, PublishOnce, Published};
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::publishing::batcher::{Batcher, Item, Limits, Outlet};
+use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "publish once";

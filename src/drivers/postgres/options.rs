@@ -21,9 +21,9 @@ pub(super) use self::hosts::is_socket;
 pub(super) use self::hosts::socket_folder;
 use self::parameters::{Parameters, Variables};
 use self::security::Security;
-use crate::connection::Credentials;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::connection::Credentials;
 use crate::network::url::{Address, invalid};
 
 /// The parameters for features that tokio-postgres lacks, each with its harmless values and its fix.

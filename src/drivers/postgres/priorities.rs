@@ -44,7 +44,12 @@ pub(super) use priority;
 /// Selects the rows of the queue `$1` whose priority passes this test. The collation rules out `messages_due`.
 macro_rules! with_priority {
     ($test:literal) => {
-        concat!(r#"queue COLLATE "C" = $1 AND "#, $crate::postgres::priorities::priority!(), " ", $test)
+        concat!(
+            r#"queue COLLATE "C" = $1 AND "#,
+            $crate::drivers::postgres::priorities::priority!(),
+            " ",
+            $test
+        )
     };
 }
 pub(super) use with_priority;
@@ -59,10 +64,10 @@ macro_rules! levels {
         SELECT 256, NULL::timestamptz, NULL::int8
         UNION ALL SELECT next.* FROM found, LATERAL (
             SELECT ",
-            $crate::postgres::priorities::priority!(),
+            $crate::drivers::postgres::priorities::priority!(),
             " AS priority, due_at, number - 1 FROM windlass.messages
             WHERE ",
-            $crate::postgres::priorities::with_priority!("< level"),
+            $crate::drivers::postgres::priorities::with_priority!("< level"),
             " AND leased_until <= now()
             ORDER BY priority DESC, due_at, number LIMIT 1
         ) AS next

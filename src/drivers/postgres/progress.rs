@@ -10,7 +10,7 @@ use super::connection::Connection;
 use super::member::Member;
 use super::pool::closed;
 use crate::broker::{Retries, Totals};
-use crate::drivers::progress::{ProgressWriter, Settlements};
+use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
 
 const OPERATION: &str = "count settlements";

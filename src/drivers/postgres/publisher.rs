@@ -14,8 +14,8 @@ use super::queues::is_missing;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::publishing::batcher::{Item, Limits, Outlet};
-use crate::drivers::publishing::size::check_size;
+use crate::drivers::shared::publishing::batcher::{Item, Limits, Outlet};
+use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 

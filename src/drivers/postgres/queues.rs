@@ -5,9 +5,9 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::schema;
 use super::statements::{PURGE, RowKey, TRIM, row_key_columns};
-use crate::drivers::retention::trimmer::{Trim, Trimmed};
+use crate::codec::queue::{dead_letter_queue, missing};
+use crate::drivers::shared::retention::trimmer::{Trim, Trimmed};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{dead_letter_queue, missing};
 
 /// Selects the name and the kind of the queues that have not expired.
 macro_rules! live_queues {

@@ -10,8 +10,8 @@ use super::connection::Connection;
 use super::pool::SETTLING;
 use super::queues::is_missing;
 use super::schema;
-use crate::drivers::exclusive::revival::{LiveOwners, warn_of_revival};
-use crate::drivers::exclusive::{Ownership, Registry};
+use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
+use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::{Error, Result};
 
 /// The condition that `$2` owns the live queue `$1`.

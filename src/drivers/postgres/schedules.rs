@@ -6,7 +6,7 @@ use super::connection::Connection;
 use super::errors::classify;
 use super::queues::{is_missing, live_queues};
 use crate::broker::{RegisterSchedule, Registration};
-use crate::drivers::publishing::schedules::{expiry, registration};
+use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;
 
 const OPERATION: &str = "start schedule";

@@ -9,7 +9,7 @@ use self::indexes::{FOR_KEYS, FOR_PRIORITIES, INDEXES, LateIndex};
 use super::SCHEMA;
 use super::connection::Connection;
 use super::migrations::{self, INSPECT, LATEST};
-use crate::drivers::connecting::endpoint::OldSchema;
+use crate::drivers::shared::connecting::endpoint::OldSchema;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
 const OPEN: &str = "open";

@@ -14,9 +14,9 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use super::errors::{classify_login, refuses_transport};
 use super::options::{APPLICATION_NAME, Options, is_socket};
 use super::waiters::Waiters;
-use crate::connection::Credentials;
-use crate::drivers::connecting::dialer::{Dialer, log_events};
+use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::connection::Credentials;
 use crate::network::tls;
 use crate::network::url::Address;
 

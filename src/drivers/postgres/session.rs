@@ -21,8 +21,8 @@ use super::connection::{LIMIT, Values};
 use super::errors::{classify, ends_session};
 use super::prepared::Prepared;
 use super::server::{LoggedIn, NamedTls, Server};
-use crate::drivers::connecting::dialer::Watch;
-use crate::drivers::connecting::reconnect::Link;
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::drivers::shared::connecting::reconnect::Link;
 use crate::error::{Error, Escaped, Result};
 use crate::network::url::Address;
 

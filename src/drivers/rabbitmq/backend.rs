@@ -5,33 +5,33 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::browse::scan;
-use super::changes::run_now;
-use super::channel::Channel;
-use super::checks::{declaration_of, inspect};
 use super::client::Client;
-use super::driver::{Access, Keys, RabbitDriver};
-use super::profile::Profile;
-use super::publisher::Target;
-use super::topic::Topic;
+use super::connect::channel::Channel;
+use super::consume::driver::{Access, Keys, RabbitDriver};
+use super::consume::topic::Topic;
+use super::delay::Way;
+use super::delay::changes::run_now;
+use super::inspect::browse::scan;
+use super::inspect::checks::{declaration_of, inspect};
+use super::inspect::profile::Profile;
+use super::publish::publisher::Target;
+use super::rules::declaration::Declaration;
+use super::rules::refuse_reserved_name;
 use crate::broker::refusals::unsupported;
+use crate::broker::topology::delayed::asks_for_delay;
+use crate::broker::topology::routing::follow;
+use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscriber_stem};
 use crate::broker::{
     Backend, Binding, Broker, BrokerFacts, Change, Key, Presence, Publish, QueueStats, Routed, Survey, View,
     Visitor,
 };
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
-use crate::drivers::rabbitmq_rules::declaration::Declaration;
-use crate::drivers::rabbitmq_rules::refuse_reserved_name;
-use crate::drivers::rabbitmq_rules::wait::Way;
+use crate::codec::queue::missing_exchange;
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing_exchange;
 use crate::source::{MessageSource, SourceOptions};
-use crate::topology::delayed::asks_for_delay;
-use crate::topology::routing::follow;
-use crate::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscriber_stem};
 
 /// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
 const LONGEST_NAME: usize = 251;
@@ -120,11 +120,11 @@ impl RabbitBackend {
 impl Backend for RabbitBackend {
     fn facts(&self) -> BrokerFacts {
         BrokerFacts {
-            caveats: crate::drivers::rabbitmq_rules::caveats,
+            caveats: super::rules::caveats,
             // Further messages would only wait for the window.
-            max_unconfirmed: super::lanes::PLACES as usize,
+            max_unconfirmed: super::publish::lanes::PLACES as usize,
             // The broker keeps no order between channels.
-            serial_size: Some(super::publisher::LARGE),
+            serial_size: Some(super::publish::publisher::LARGE),
             ..BrokerKind::RABBITMQ.facts
         }
     }

@@ -7,12 +7,12 @@ use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::protocol::basic::{gen_properties, parse_properties};
 
-use super::config::Config;
-use super::guard::{Guarded, repair};
+use super::connect::config::Config;
+use super::connect::frame_repair::{Guarded, repair};
 use super::message;
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::fuzzing::{Parser, assert_same, join, must};
-use crate::drivers::rabbitmq_rules::{ReadFrom, to_publish};
+use super::rules::{ReadFrom, to_publish};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::fuzzing::{Parser, assert_same, join, must};
 use crate::error::Result;
 use crate::message::Message;
 

@@ -7,14 +7,15 @@ use lapin::message::Delivery;
 use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
-use crate::drivers::rabbitmq_rules::{
+use super::rules::{
     Death, ReadFrom, add_history, count_headers, expiration_millis, publish_time, published_priority,
     route_headers, take_counts, to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::ForCopies;
-pub use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
+
+pub use crate::message::amqp::Properties;
 
 /// Returns the number of earlier deliveries that a quorum queue counts towards its delivery limit.
 pub(super) fn broker_count(delivery: &Delivery) -> i64 {
@@ -145,7 +146,7 @@ pub(super) fn table<'a>(entries: impl IntoIterator<Item = (&'a str, AMQPValue)>)
     entries.into_iter().map(|(name, value)| (name.into(), value)).collect::<BTreeMap<ShortString, _>>().into()
 }
 
-pub(super) fn read_table(table: &FieldTable) -> Headers {
+fn read_table(table: &FieldTable) -> Headers {
     table.into_iter().map(|(name, value)| (name.as_str().to_owned(), read(value))).collect()
 }
 

@@ -18,10 +18,10 @@ use crate::broker::{
     PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
 };
 use crate::clock::SystemClock;
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
-use crate::drivers::exclusive::{Owner, Owners};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::exclusive::{Owner, Owners};
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;

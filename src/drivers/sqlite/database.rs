@@ -13,7 +13,7 @@ use super::queues;
 use super::thread::WorkerThread;
 use super::transaction::Transaction;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::exclusive::revival::LiveOwners;
+use crate::drivers::shared::exclusive::revival::LiveOwners;
 use crate::error::{Error, Result};
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.

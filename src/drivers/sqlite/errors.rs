@@ -7,8 +7,8 @@ use std::time::Duration;
 use rusqlite::ErrorCode;
 
 use super::schema::VERSION;
+use crate::codec::queue::missing;
 use crate::error::{Error, ErrorKind, Fix};
-use crate::queue::missing;
 
 pub(super) type Outcome<T> = Result<T, Failure>;
 

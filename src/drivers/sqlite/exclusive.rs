@@ -9,7 +9,7 @@ use super::errors::Outcome;
 use super::jobs::Access;
 use super::transaction::{Transaction, millis};
 use super::{clock, migrations, queues};
-use crate::drivers::exclusive::{Ownership, Registry};
+use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::Result;
 
 const ACQUIRE: &str = "INSERT OR IGNORE INTO windlass_queues (name, owner, lease, expires_at, topic) VALUES (?1, ?2, ?3, ?4 + ?3, ?5)";

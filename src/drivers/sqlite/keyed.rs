@@ -14,9 +14,9 @@ use super::jobs::Access;
 use super::transaction::Transaction;
 use super::{migrations, queues};
 use crate::broker::{KeyCounts, RetryingKey};
-use crate::drivers::escaping;
+use crate::codec::queue::{dead_letter_queue, taken};
+use crate::drivers::shared::escaping;
 use crate::error::Result;
-use crate::queue::{dead_letter_queue, taken};
 
 /// The milliseconds by which the times of a parked message are too large: 5,000 years.
 pub(super) const PARKING: i64 = 157_680_000_000_000;

@@ -15,14 +15,14 @@ use super::message::{Mark, Stored, Token, select_ready};
 use super::priorities::{self, select_urgent};
 use super::queues;
 use super::transaction::{Transaction, millis};
-use crate::backoff::Backoff;
 use crate::broker::View;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::exclusive::Ownership;
-use crate::engine::{Action, Fetch, json};
+use crate::codec::queue::{missing, taken};
+use crate::drivers::shared::exclusive::Ownership;
+use crate::engine::{Action, Fetch};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{missing, taken};
-use crate::source::LastKeyFacts;
+use crate::source::{LastKeyFacts, json};
 
 /// The delays of messages whose handler succeeded and did not commit.
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));

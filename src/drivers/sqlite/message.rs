@@ -10,10 +10,10 @@ use rusqlite::types::ValueRef;
 
 use super::errors::Outcome;
 use super::keyed::PARKING;
-use crate::drivers::escaping;
-use crate::engine::json;
+use crate::drivers::shared::escaping;
 use crate::error::Result;
 use crate::message::Message;
+use crate::source::json;
 
 /// Selects the ready messages of the queue `?1` at the time `?2`, in their order, for [`Stored::read`].
 ///

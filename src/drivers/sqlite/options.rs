@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::clock::LONGEST_WAIT;
-use crate::connection::Settings;
-use crate::drivers::connecting::endpoint::{Endpoint, OldSchema};
-use crate::drivers::retention::Retention;
+use crate::drivers::shared::connecting::endpoint::{Endpoint, OldSchema};
+use crate::drivers::shared::retention::Retention;
 use crate::error::Result;
+use crate::network::connection::Settings;
 use crate::network::url::{invalid, split_scheme, wrong_value};
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -170,7 +170,7 @@ mod tests {
 
 #[test]
 fn the_manual_has_the_defaults() {
-    use crate::defaults_page::{assert_row, time};
+    use crate::testing::defaults_page::{assert_row, time};
 
     assert_row(&["SQLite", &time(LOCK_LIMIT), &time(LEASE)]);
 }

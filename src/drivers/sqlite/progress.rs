@@ -10,7 +10,7 @@ use super::errors::Outcome;
 use super::jobs::Access;
 use super::transaction::Transaction;
 use crate::broker::{Retries, Totals};
-use crate::drivers::progress::{ProgressWriter, Settlements};
+use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
 
 const ADD: &str = "

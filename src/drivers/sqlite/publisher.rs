@@ -9,11 +9,10 @@ use super::keyed::{INSERT_PARKED, Settings};
 use super::priorities;
 use super::transaction::{Transaction, millis};
 use crate::broker::{Once, Publish, PublishOnce, Published};
-use crate::engine::json;
+use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
-use crate::source::DeadLetter;
+use crate::source::{DeadLetter, json};
 
 const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 

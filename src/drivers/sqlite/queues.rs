@@ -5,9 +5,9 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::migrations;
 use super::transaction::Transaction;
-use crate::drivers::exclusive::revival::{LiveOwners, warn_of_revival};
+use crate::codec::queue::{dead_letter_queue, taken};
+use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::error::Result;
-use crate::queue::{dead_letter_queue, taken};
 
 /// The number of messages that one transaction deletes, so that other writers get their turn.
 const BATCH: usize = 2_000;

@@ -2,7 +2,7 @@
 
 use super::errors::Outcome;
 use super::transaction::{Transaction, millis};
-use crate::drivers::retention::trimmer::{Trim, Trimmed};
+use crate::drivers::shared::retention::trimmer::{Trim, Trimmed};
 
 /// Deletes up to `?4` messages that have no lease at the time `?2`, and died before `?3`. Looks only at the oldest ones.
 ///

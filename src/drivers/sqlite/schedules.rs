@@ -3,7 +3,7 @@
 use super::database::{Call, Database};
 use super::jobs::Access;
 use crate::broker::{RegisterSchedule, Registration};
-use crate::drivers::publishing::schedules::{expiry, registration};
+use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;
 
 const INSERT: &str = "

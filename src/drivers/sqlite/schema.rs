@@ -10,7 +10,7 @@ use super::jobs::Access;
 use super::options::{Mode, Options};
 use super::{LOG, migrations};
 use crate::broker::Migration;
-use crate::drivers::connecting::endpoint::OldSchema;
+use crate::drivers::shared::connecting::endpoint::OldSchema;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
 /// Released processes refuse a higher number, so only a change that must keep them out raises it.

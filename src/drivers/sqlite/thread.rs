@@ -18,7 +18,7 @@ use super::jobs::Jobs;
 use super::options::Options;
 use super::worker::Worker;
 use crate::clock::{SystemClock, within};
-use crate::drivers::thread_logs::with_logs;
+use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The longest wait for the worker to close its file. It needs a few milliseconds, unless the disk hangs.

@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 use super::browse::{self, SHORTEST_LEASE};
 use super::checks::{Checks, check_looking};
 use super::connection::{Connection, Effect};
-use super::copy;
 use super::creation::{self, CREATE};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
@@ -19,16 +18,16 @@ use super::publisher::{Features, Publisher};
 use super::purge::purge;
 use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
-use super::targets;
+use super::{copy, targets};
 use crate::broker::{
     Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats,
     RegisterSchedule, Registration, Survey, View, Visitor,
 };
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::open_source;
+use crate::codec::queue::dead_letter_queue;
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions};
 
 pub(super) struct SqsBackend {

@@ -11,10 +11,10 @@ use super::order::gather;
 use super::receiver::SHORT_WAIT;
 use crate::broker::{ListedQueue, Visitor};
 use crate::clock::{Clock, SystemClock, within};
+use crate::codec::queue::dead_letter_queue;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
 
 /// The shortest visibility timeout for a scan. No message may return while a receive waits.
 pub(super) const SHORTEST_LEASE: Duration = Duration::from_secs(30);

@@ -13,9 +13,9 @@ use super::names::Name;
 use super::queue::{Policy, Queue, Settings};
 use super::targets::Targets;
 use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::is_dead_letter_queue;
 use crate::engine::{Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::queue::is_dead_letter_queue;
 use crate::source::{Destination, SourceOptions};
 
 /// SQS allows about 120,000 messages in flight, and searches as many for a free group. Its counts are approximate, too.

@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 use super::errors::{classify, is_brief, is_denial, is_unsent};
 use super::http;
 use super::names::Name;
-use crate::backoff::Backoff;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::connecting::reconnect::{Link, Reconnecting};
-use crate::drivers::publishing::outcome::is_unknown;
+use crate::drivers::shared::connecting::dialer::{Dialer, Watch, log_events};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
+use crate::drivers::shared::publishing::outcome::is_unknown;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Url, invalid};
 

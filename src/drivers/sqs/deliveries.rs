@@ -21,7 +21,7 @@ use super::publisher::{MAX_BYTES, Publisher, seconds};
 use super::queue::{Policy, Queue};
 use super::receiver::Receiver;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::publishing::outcome::is_unknown;
+use crate::drivers::shared::publishing::outcome::is_unknown;
 use crate::engine::{Action, log};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;

@@ -7,9 +7,9 @@ use std::iter::successors;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 
+use crate::codec::queue::missing;
 use crate::error::{Chain, Error, ErrorKind};
 use crate::network::tls;
-use crate::queue::missing;
 
 /// Returns true if a permission is missing.
 pub(super) fn is_denial(error: &Error) -> bool {

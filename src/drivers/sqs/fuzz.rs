@@ -4,8 +4,8 @@ use aws_sdk_sqs::types::Message as SqsMessage;
 
 use super::message::{body, received};
 use super::options::{address, region};
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::drivers::fuzzing::{Parser, join, numbered};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::drivers::shared::fuzzing::{Parser, join, numbered};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::Body;

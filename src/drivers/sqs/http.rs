@@ -12,8 +12,8 @@ use aws_smithy_runtime_api::client::http::{
 use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder};
 
-use crate::connection::Tls;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::connection::Tls;
 use crate::network::tls::{Encryption, Trust};
 
 pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(3);

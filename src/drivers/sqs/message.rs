@@ -15,10 +15,9 @@ use bytes::Bytes;
 use super::copy::is_own;
 use super::names::Name;
 use super::{Properties, envelope};
-use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::Body;
+use crate::source::{Body, json};
 
 /// The attribute with the id. Without room for it, a header in the properties has this name.
 const ID: &str = "windlass-id";
@@ -275,8 +274,8 @@ mod tests {
     use super::{
         Body, Name, PROPERTIES, SqsMessage, attributes, body, read_body, received, with_earlier_deliveries,
     };
-    use crate::engine::json;
     use crate::message::Message;
+    use crate::source::json;
 
     #[test]
     fn texts_are_sent_as_they_are_and_other_bodies_in_base64() {

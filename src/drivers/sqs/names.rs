@@ -1,7 +1,7 @@
 //! Reads the name, the URL or the ARN of a queue.
 
+use crate::codec::queue::origin_of;
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::origin_of;
 
 const FIFO: &str = ".fifo";
 

@@ -17,9 +17,9 @@ use super::connection::{Connection, LIMIT, has_login};
 use super::http;
 use super::publisher::Features;
 use crate::broker::Broker;
-use crate::connection::Tls;
-use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::connection::Tls;
 use crate::network::url::{Host, Url, invalid, split_scheme, wrong_value};
 
 /// The options of a connection to Amazon SQS.
@@ -255,7 +255,7 @@ fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
 
 #[test]
 fn the_manual_has_the_defaults() {
-    use crate::defaults_page::{assert_row, time};
+    use crate::testing::defaults_page::{assert_row, time};
 
     assert_row(&["SQS", &time(LIMIT), &time(Sqs::new(SdkConfig::builder().build()).lease())]);
 }

@@ -11,9 +11,9 @@ use super::message::{MAX_ATTRIBUTES, sent_at, size, system};
 use super::names::Name;
 use super::queue::{Policy, Queue};
 use crate::clock::{SystemClock, within};
+use crate::codec::queue::origin_of;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::queue::origin_of;
 use crate::source::{Cause, DeadLetter};
 
 /// An upper estimate for the size of a record without its detail.

@@ -14,12 +14,12 @@ use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, iden
 use super::names::Name;
 use super::sender::{Draft, Sender, for_caller};
 use super::{Properties, copy};
-use crate::drivers::publishing::batcher::{Batcher, Item as _};
-use crate::drivers::publishing::deduplication::deduplication_id;
-use crate::drivers::publishing::size::check_size;
+use crate::codec::queue::{is_dead_letter_queue, missing};
+use crate::drivers::shared::publishing::batcher::{Batcher, Item as _};
+use crate::drivers::shared::publishing::deduplication::deduplication_id;
+use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{is_dead_letter_queue, missing};
 use crate::source::DeadLetter;
 
 /// The longest delay of a new message.

@@ -16,7 +16,7 @@ use super::errors::{is_absent, is_unsent, of_reply};
 use super::message::{Attributes, incomplete, size};
 use super::names::Name;
 use super::publisher::seconds;
-use crate::drivers::publishing::batcher::{Item, Limits, Outlet};
+use crate::drivers::shared::publishing::batcher::{Item, Limits, Outlet};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The parts of a request that stores a message.

@@ -4,8 +4,8 @@ use super::creation::create_now;
 use super::errors::is_denial;
 use super::names::Name;
 use super::queue::{Policy, Queue};
+use crate::codec::queue::dead_letter_queue;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::queue::dead_letter_queue;
 use crate::source::SourceOptions;
 
 /// The places for the dead letters of a source.

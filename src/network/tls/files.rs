@@ -9,10 +9,10 @@ use rustls::pki_types::ServerName;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{Trust, Versions, certificates_in, client_config, invalid, key_in};
-use crate::connection::Tls;
 use crate::error::Result;
+use crate::error::text::Charset;
+use crate::network::connection::Tls;
 use crate::network::small_file;
-use crate::text::Charset;
 
 /// The loaded form of [`Tls`].
 #[derive(Clone)]

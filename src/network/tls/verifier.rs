@@ -11,7 +11,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode};
 
-use crate::connection::Verify;
+use crate::network::connection::Verify;
 
 #[derive(Debug)]
 pub(super) struct Verifier {

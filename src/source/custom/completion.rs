@@ -15,9 +15,9 @@ use tokio_util::task::TaskTracker;
 
 use super::LOG;
 use crate::clock::{Clock, tracked, within};
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::source::MessageSource;
-use crate::warnings::{WarningLimit, limited_warn};
 
 /// The time limit for a settlement that nobody awaits.
 const LIMIT: Duration = Duration::from_secs(30);

@@ -7,11 +7,11 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::LOG;
-use crate::backoff::Backoff;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, after};
+use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::source::{Health, MessageSource};
-use crate::warnings::{WarningLimit, limited_warn};
 
 const PAUSES: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);

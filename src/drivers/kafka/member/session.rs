@@ -20,7 +20,7 @@ use crate::drivers::kafka::connection::partitions;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::inspector::{Inspector, without};
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, pause};
-use crate::drivers::thread_logs::with_logs;
+use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The strategies to propose in turn. A client cannot propose both, and a group refuses one that a member lacks.

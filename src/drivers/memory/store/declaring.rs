@@ -1,12 +1,12 @@
 //! Creates the objects of a topology, and reserves its exclusive queues for their connection.
 
 use super::{Queue, Sorting, Store};
-use crate::drivers::contract::facts::amqp::keyed::keyed_queue;
+use crate::broker::topology::standard::standard_queue;
+use crate::broker::topology::{BindingSpec, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
+use crate::codec::queue::{dead_letter_queue, taken};
 use crate::drivers::memory::{arguments, conflict, exchange};
+use crate::drivers::rabbitmq::facts::keyed::keyed_queue;
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{dead_letter_queue, taken};
-use crate::topology::standard::standard_queue;
-use crate::topology::{BindingSpec, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
 
 /// The settings that a queue would have on RabbitMQ.
 #[derive(Default)]

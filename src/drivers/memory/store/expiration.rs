@@ -6,8 +6,8 @@
 use std::time::Instant;
 
 use super::{Queue, Store, Stored};
-use crate::drivers::contract::facts::amqp::cause_of_death;
-use crate::queue::origin_of;
+use crate::codec::queue::origin_of;
+use crate::drivers::rabbitmq::facts::cause_of_death;
 use crate::source::DeadLetter;
 
 impl Stored {

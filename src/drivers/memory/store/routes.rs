@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::{Queue, Store};
+use crate::broker::topology::routing::{Routes, follow};
+use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+use crate::codec::queue::missing_exchange;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Headers;
-use crate::queue::missing_exchange;
-use crate::topology::routing::{Routes, follow};
-use crate::topology::{BindingSpec, ExchangeSpec, QueueSpec};
 
 impl Store {
     /// Returns the queues that get a message that a program publishes.

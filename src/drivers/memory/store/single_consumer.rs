@@ -2,10 +2,10 @@
 
 use super::declaring::QueueSettings;
 use super::{Queue, Sorting};
-use crate::drivers::contract::facts::amqp::keyed::{keyed_queue, obstacle, unsuitable};
-use crate::drivers::contract::facts::amqp::priorities::Levels;
+use crate::broker::topology::standard::standard_queue;
+use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, obstacle, unsuitable};
+use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::error::Result;
-use crate::topology::standard::standard_queue;
 
 /// The sources in the order of their first fetch. The first one is active until it closes.
 #[derive(Default)]

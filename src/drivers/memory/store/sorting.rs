@@ -1,12 +1,12 @@
 //! Decides on which level a queue puts a message, and which priorities it refuses.
 
 use super::{Queue, QueueSettings, Stored};
-use crate::drivers::contract::facts::BrokerKind;
-use crate::drivers::contract::facts::amqp::keyed::check_priority;
-use crate::drivers::contract::facts::amqp::priorities::Levels;
+use crate::codec::queue::is_dead_letter_queue;
+use crate::drivers::rabbitmq::facts::keyed::check_priority;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+use crate::drivers::shared::facts::BrokerKind;
 use crate::error::Result;
 use crate::message::{Message, PriorityScale};
-use crate::queue::is_dead_letter_queue;
 use crate::source::DeadLetter;
 
 /// The way in which a queue obeys priorities.

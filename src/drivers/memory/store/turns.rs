@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::{Queue, Stored, next_number};
 use crate::broker::{KeyCounts, RetryingKey};
-use crate::drivers::contract::facts::Keying;
+use crate::drivers::shared::facts::Keying;
 use crate::message::Message;
 use crate::source::KeyFacts;
 

@@ -5,10 +5,10 @@
 use tokio_postgres::types::Type;
 
 use super::{Head, MANY, Pace, entries_read, survey};
+use crate::drivers::postgres::connection::Connection;
+use crate::drivers::postgres::errors::classify;
+use crate::drivers::postgres::priorities::{levels, with_priority};
 use crate::error::Result;
-use crate::postgres::connection::Connection;
-use crate::postgres::errors::classify;
-use crate::postgres::priorities::{levels, with_priority};
 
 const OPERATION: &str = "receive";
 

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::error::text::Charset;
 use crate::error::{Escaped, Result};
 use crate::network::small_file;
 use crate::network::url::invalid;
-use crate::text::Charset;
 
 /// Returns the numbered lines of a service, from the first file that has it.
 pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Result<Vec<(usize, String)>> {

@@ -8,8 +8,8 @@ use rustls::{ClientConfig, SupportedProtocolVersion};
 use tokio_postgres::config::SslMode;
 
 use super::parameters::Parameters;
-use crate::connection::{Tls, Verify};
 use crate::error::{Escaped, Result};
+use crate::network::connection::{Tls, Verify};
 use crate::network::tls::{Encryption, Trust};
 
 /// A value of `sslmode`. Stricter ones are greater.

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use tokio_postgres::config::SslMode;
 
 use super::{Config, Credentials, Endpoint, Options, Result, url_of};
-use crate::connection::Settings;
-use crate::defaults_page::{assert_row, time};
 use crate::drivers::postgres::Postgres;
+use crate::network::connection::Settings;
+use crate::testing::defaults_page::{assert_row, time};
 
 fn read(url: &str, variables: &str) -> Result<Options> {
     let variable = |name: &str| {

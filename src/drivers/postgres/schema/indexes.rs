@@ -1,6 +1,6 @@
 //! The indexes that the script leaves out on a large table, and that `migrate` then builds without blocking writes.
 
-use crate::postgres::priorities::priority;
+use crate::drivers::postgres::priorities::priority;
 
 pub(super) struct LateIndex {
     pub(super) name: &'static str,

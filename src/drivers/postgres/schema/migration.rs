@@ -7,11 +7,11 @@ use super::Found;
 use super::indexes::{INDEXES, LateIndex};
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::postgres::connection::Connection;
+use crate::drivers::postgres::migrations::{self, LATEST};
+use crate::drivers::postgres::server::Server;
+use crate::drivers::postgres::session::Profile;
 use crate::error::{Error, ErrorKind, Escaped, Result};
-use crate::postgres::connection::Connection;
-use crate::postgres::migrations::{self, LATEST};
-use crate::postgres::server::Server;
-use crate::postgres::session::Profile;
 
 const MIGRATE: &str = "migrate";
 

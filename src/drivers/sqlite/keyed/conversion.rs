@@ -1,8 +1,8 @@
 //! Parks or unparks the backlog of a queue in short steps. Each fetch takes one, too, so any consumer finishes a conversion.
 
 use super::{Settings, expand};
-use crate::sqlite::errors::Outcome;
-use crate::sqlite::transaction::Transaction;
+use crate::drivers::sqlite::errors::Outcome;
+use crate::drivers::sqlite::transaction::Transaction;
 
 const NEXT_BOOKMARK: &str = "SELECT min(number) - 1 FROM (SELECT number FROM windlass_messages WHERE number <= ?1 ORDER BY number DESC LIMIT 2000)";
 

@@ -4,11 +4,11 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::{PARKING, Settings, conversion, oldest_in_line};
+use crate::drivers::sqlite::clock::TOLERANCE_MS;
+use crate::drivers::sqlite::errors::Outcome;
+use crate::drivers::sqlite::priorities;
+use crate::drivers::sqlite::transaction::Transaction;
 use crate::source::KeyFacts;
-use crate::sqlite::clock::TOLERANCE_MS;
-use crate::sqlite::errors::Outcome;
-use crate::sqlite::priorities;
-use crate::sqlite::transaction::Transaction;
 
 /// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
 const MAX_KEYS: usize = 2_000;

@@ -1,0 +1,225 @@
+//! Reads the consumers and the streams of a source again, and reports what would lose or hold up its messages.
+
+use std::num::NonZeroU8;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{OptionFuture, try_join_all};
+use parking_lot::Mutex;
+
+use super::api::{Api, Consumer, Stream};
+use super::checks::{self, Role};
+use super::connection::Session;
+use super::names::{self, redrive_queue};
+use super::options::LOCAL_API;
+use super::queues::{is_private, set_lease};
+use super::receiver::{Hazards, Receiver};
+use super::{retention, twins};
+use crate::clock::{Clock, SystemClock, after};
+use crate::codec::queue::missing;
+use crate::engine::{Findings, Look};
+use crate::error::{Chain, ErrorKind, Result};
+
+/// The time between two looks while the source has messages. A shorter `ack_wait` applies to them at once.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time for which such looks read only the consumers.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The time without a new delivery after which a consumer at its `max_ack_pending` counts as blocked.
+const FULL_LIMIT: Duration = Duration::from_secs(5);
+
+/// The streams of a source. A missing one is `None`.
+struct Survey {
+    main: Option<Stream>,
+    dead_letters: Option<Stream>,
+    redriven: Option<Stream>,
+}
+
+/// The memory between the looks of one source.
+pub(super) struct Lookout {
+    /// The consumer when the source opened.
+    first: Arc<Consumer>,
+    /// The last survey, and the time of the next one.
+    survey: Mutex<Option<(Arc<Survey>, Instant)>>,
+    /// The position at which the consumer was found full, and since when.
+    full: Mutex<Option<(u64, Instant)>>,
+    /// The last `ack_wait` that the source has tried to give its redrive queue.
+    tried_lease: Mutex<i64>,
+}
+
+impl Lookout {
+    pub(super) fn new(receiver: &Receiver) -> Self {
+        let first = receiver.main.durable.known();
+        Self { first, survey: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
+    }
+
+    pub(super) async fn look(
+        &self,
+        session: &Arc<Session>,
+        receiver: &Receiver,
+        look: Look,
+    ) -> Result<Findings> {
+        let (api, mut findings) = (Api { session, operation: look.operation }, Findings::default());
+        findings.busy_interval = Some(BUSY_INTERVAL);
+        match Box::pin(self.read(session, receiver, look)).await {
+            // Deliveries need neither the API of a cluster nor the permission for it.
+            Err(error) if !look.is_first && error.kind() == ErrorKind::Refused => {
+                findings.warn(
+                    "settings",
+                    format!(
+                        "failed to check the stream and consumer settings (messages are still being consumed, and \
+                         the check will be retried): {}",
+                        Chain(&error)
+                    ),
+                );
+            }
+            read => read?,
+        }
+        if let Some(fault) = receiver.main.durable.fault().or_else(|| receiver.hazards.lock().of_acks.clone())
+        {
+            return Err(fault);
+        }
+        let (consumer, survey) = (receiver.main.durable.known(), self.survey.lock().clone());
+        self.check_consumer(&consumer, session.options.endpoint.lease, &mut findings);
+        if let Some((survey, _)) = survey {
+            check_streams(api, receiver, &survey, &mut findings);
+        }
+        Box::pin(self.check_redrive_consumer(session, receiver, &mut findings)).await;
+        Ok(findings)
+    }
+
+    /// Reads the consumers and, if it is time, the streams. Returns an error if the queue is gone.
+    async fn read(&self, session: &Arc<Session>, receiver: &Receiver, look: Look) -> Result<()> {
+        let api = Api { session, operation: look.operation };
+        if look.is_first {
+            try_join_all(receiver.pullers().map(|puller| puller.check_permission(session))).await?;
+        } else {
+            let found =
+                try_join_all(receiver.pullers().map(|puller| puller.durable.read(session, api.operation)));
+            if matches!(found.await?[..], [None, ..])
+                && let Some(cause) = receiver.explain(session, &receiver.main).await
+            {
+                return Err(cause);
+            }
+        }
+        let now = SystemClock.now();
+        if self.survey.lock().as_ref().is_some_and(|(_, next)| now < *next) {
+            return Ok(());
+        }
+        // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
+        let seeks_twins =
+            !look.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
+        let twins = receiver.pullers().filter(|_| seeks_twins).map(|puller| &puller.durable);
+        let twins =
+            try_join_all(twins.map(|durable| twins::check_existing(api, &durable.stream, &durable.name)));
+        let (survey, twins) = tokio::join!(survey(api, receiver), twins);
+        let (survey, names) = (survey?, &receiver.names);
+        if let Some(main) = &survey.main {
+            *receiver.max_age.lock() = retention::of_stream(main);
+        }
+        let of_dead_letters =
+            survey.dead_letters.as_ref().zip(survey.main.as_ref()).and_then(|(stream, main)| {
+                checks::target(&names.dead_letters, stream, main, session.server.max_payload).err()
+            });
+        let is_final = seeks_twins && twins.is_ok() && of_dead_letters.is_none();
+        *receiver.hazards.lock() = Hazards { of_acks: twins.err(), of_dead_letters };
+        *self.survey.lock() =
+            Some((Arc::new(survey), if is_final { after(now, SURVEY_INTERVAL) } else { now }));
+        Ok(())
+    }
+
+    fn check_consumer(&self, consumer: &Consumer, lease: Option<Duration>, findings: &mut Findings) {
+        checks::warn_of_consumer(consumer, &self.first, lease, findings);
+        let (position, now) = (consumer.delivered.stream_seq, SystemClock.now());
+        let mut full = self.full.lock();
+        let since = full.filter(|(known, _)| *known == position).map_or(now, |(_, since)| since);
+        *full = checks::is_full(consumer).then_some((position, since));
+        findings.is_provisional |= full.is_some();
+        if full.is_some() && after(since, FULL_LIMIT) <= now {
+            checks::report_ack_limit(consumer, findings);
+        }
+    }
+
+    /// Also raises the lease of the redrive queue. A source has one lease, which is the shortest of its consumers.
+    async fn check_redrive_consumer(
+        &self,
+        session: &Arc<Session>,
+        receiver: &Receiver,
+        findings: &mut Findings,
+    ) {
+        let Some(durable) = receiver.redriven.as_ref().map(|puller| &puller.durable) else { return };
+        if let Some(fault) = durable.fault() {
+            let cause = fault.message().map_or_else(|| fault.to_string(), str::to_owned);
+            return findings
+                .warn("redrive consumer", format!("windlass cannot consume redriven messages: {cause}"));
+        }
+        let wanted = receiver.main.durable.known().config.ack_wait;
+        let (is_short, mut reason) = (|| durable.known().config.ack_wait < wanted, String::new());
+        if is_short() && std::mem::replace(&mut *self.tried_lease.lock(), wanted) != wanted {
+            match set_lease(Api { session, operation: "raise lease" }, &durable.stream, wanted).await {
+                Ok(()) => durable.refresh(session, "raise lease").await,
+                Err(error) => reason = format!("; windlass tried to do so, but failed: {}", Chain(&error)),
+            }
+        }
+        if is_short() {
+            let (stream, name) = (&durable.stream, &durable.name);
+            let (short, full) =
+                (durable.known().config.lease(), receiver.main.durable.known().config.lease());
+            let text = format!(
+                "the lease is only {short:?} instead of {full:?}, because the consumer for redriven messages has \
+                 a shorter `ack_wait`; set `ack_wait` to {full:?} on consumer \"{name}\" of stream \
+                 \"{stream}\"{reason}"
+            );
+            findings.warn("redrive lease", text);
+        }
+    }
+}
+
+async fn survey(api: Api<'_>, receiver: &Receiver) -> Result<Survey> {
+    let dead_letters = names::stream(&receiver.names.dead_letters);
+    let dead_letters = receiver.names.needs_dead_letter_queue().then(|| api.stream(&dead_letters));
+    let redriven = receiver.redriven.as_ref().map(|puller| api.stream(&puller.durable.stream));
+    let (main, dead_letters, redriven) = tokio::join!(
+        api.stream(&receiver.main.durable.stream),
+        OptionFuture::from(dead_letters),
+        OptionFuture::from(redriven)
+    );
+    Ok(Survey {
+        main: main?,
+        dead_letters: dead_letters.unwrap_or(Ok(None))?,
+        redriven: redriven.unwrap_or(Ok(None))?,
+    })
+}
+
+/// Only warns, because a source that stops would leave even more messages to the limits of its stream.
+fn check_streams(api: Api<'_>, receiver: &Receiver, survey: &Survey, findings: &mut Findings) {
+    let (names, consumer) = (&receiver.names, receiver.main.durable.known());
+    let Some(main) = survey.main.as_ref().filter(|_| !names.is_dead_letter_queue()) else { return };
+    let is_own = is_private(main, &names.group);
+    checks::warn_of_stream(main, &consumer, is_own, SystemClock.wall(), findings);
+    if is_own && api.session.options.replicas != Some(NonZeroU8::MIN) {
+        checks::warn_of_one_replica(main, findings);
+    }
+    let mut targets = Vec::new();
+    if names.needs_dead_letter_queue() {
+        targets.push((Role::DeadLetters, names.dead_letters.clone(), &survey.dead_letters));
+    }
+    if receiver.redriven.is_some() {
+        targets.push((Role::Redrives, redrive_queue(&names.queue, &names.group), &survey.redriven));
+    }
+    // The first dead letter of an exclusive queue creates its dead-letter queue.
+    targets.retain(|(.., stream)| stream.is_some() || names.exclusive.is_none());
+    for (role, queue, stream) in targets {
+        let found = stream.as_ref().ok_or_else(|| missing(api.operation, &queue));
+        let checked = found.and_then(|stream| {
+            checks::warn_of_target(role, stream, main, findings);
+            checks::target(&queue, stream, main, api.session.server.max_payload)
+        });
+        if let Err(error) = checked {
+            findings.is_provisional = true;
+            findings
+                .warn(role.subject(), format!("{}: {}", role.harm(), error.message().unwrap_or_default()));
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! RabbitMQ 4.3 or later, over AMQP 1.0.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp10://`. The
+//! [guide](crate::guide::brokers::amqp10) introduces this broker, and its reference follows here.
+//!
+#![cfg_attr(
+    all(doc, not(doctest), feature = "json"),
+    doc = include_str!("../../testing/guide/links.md"),
+    doc = include_str!("../../../docs/reference/amqp10.md")
+)]
+
+mod backend;
+mod binder;
+mod browse;
+mod checks;
+mod connection;
+mod declarer;
+mod decode;
+mod description;
+mod driver;
+mod errors;
+mod exclusive;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
+mod in_order;
+mod link;
+mod management;
+mod message;
+mod names;
+mod options;
+mod outcome;
+mod publisher;
+mod receiver;
+mod release;
+mod request;
+mod retention;
+mod retry_marker;
+mod sections;
+mod sender;
+mod sorting;
+mod spent;
+mod subscription;
+mod topic;
+mod wait_queues;
+mod wire;
+
+#[cfg(feature = "json")]
+pub(crate) use self::message::{export, import};
+pub use crate::message::amqp::Properties;
+
+use self::backend::Amqp10Backend;
+use self::connection::Server;
+use crate::broker::Broker;
+use crate::drivers::shared::connecting::endpoint::Endpoint;
+use crate::error::Result;
+
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    Ok(Broker::new(Amqp10Backend::new(Server::start(endpoint).await?)))
+}

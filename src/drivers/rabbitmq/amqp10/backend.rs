@@ -1,0 +1,359 @@
+//! The methods of [`Broker`](crate::Broker).
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, FutureExt, join};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use super::binder::Binder;
+use super::browse;
+use super::checks::Checks;
+use super::connection::{LOG, Server};
+use super::declarer::Declarer;
+use super::driver::Amqp10Driver;
+use super::errors::is_forbidden;
+use super::exclusive::{self, Claims, Exclusive};
+use super::in_order::InOrder;
+use super::management::{Exchange, Management};
+use super::publisher::Publisher;
+use super::sorting::Arguments;
+use super::subscription::{Purpose, Subscription};
+use super::topic::TopicExchange;
+use super::wait_queues::{self, Home};
+use crate::broker::topology::BindingSpec;
+use crate::broker::topology::standard::standard_queue;
+use crate::broker::{Backend, Binding, BrokerFacts, Publish, QueueStats, Routed, Survey, View, Visitor};
+use crate::clock::SystemClock;
+use crate::codec::queue::dead_letter_queue;
+use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
+use crate::drivers::rabbitmq::restore::lock::Locking;
+use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
+use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard};
+use crate::drivers::rabbitmq::rules::refuse_reserved_name;
+use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::open_source;
+use crate::drivers::shared::publishing::gate::OnOutage;
+use crate::engine::Engine;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{MessageSource, SourceOptions};
+
+pub(super) struct Amqp10Backend {
+    server: Arc<Server>,
+    publisher: Arc<Publisher>,
+    claims: Arc<Claims>,
+    restorer: Arc<Restorer>,
+    ways: Arc<WayBuilder>,
+    priorities: PriorityGuard<Arguments>,
+    /// Also finishes wait queues.
+    restorer_task: Arc<AbortOnDropHandle<()>>,
+    /// The tasks that close the links of cancelled calls of `browse`.
+    closing: TaskTracker,
+}
+
+impl Amqp10Backend {
+    pub(super) fn new(server: Server) -> Self {
+        let server = Arc::new(server);
+        let publisher = Arc::new(Publisher::new(Arc::clone(&server)));
+        let claims = Arc::default();
+        let declarer = Arc::new(Declarer { server: Arc::clone(&server), claims: Arc::clone(&claims) });
+        let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
+        let ways = Arc::default();
+        let finish = wait_queues::finish(Arc::clone(&ways), Arc::clone(&server), Arc::clone(&claims));
+        let restore = join(Arc::clone(&restorer).run(), finish).map(drop);
+        let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(restore)));
+        Self {
+            priorities: PriorityGuard::new(Arc::clone(&server.dialer)),
+            server,
+            publisher,
+            claims,
+            restorer,
+            ways,
+            restorer_task,
+            closing: TaskTracker::new(),
+        }
+    }
+
+    fn manage(&self, operation: &'static str) -> Management<'_> {
+        Management::new(&self.server, operation)
+    }
+
+    fn subscription(&self, View { queue, options }: View<'_>, purpose: Purpose) -> Arc<Subscription> {
+        Arc::new(Subscription {
+            server: Arc::clone(&self.server),
+            queue: queue.to_owned(),
+            options: options.clone(),
+            checks: Checks::default(),
+            limits: Default::default(),
+            claims: Arc::clone(&self.claims),
+            has_claimed: false.into(),
+            exchange: TopicExchange::default(),
+            restorer: Arc::clone(&self.restorer),
+            ways: Arc::clone(&self.ways),
+            _restorer_task: Arc::clone(&self.restorer_task),
+            registration: None.into(),
+            closing: if purpose == Purpose::Browse { self.closing.clone() } else { TaskTracker::new() },
+            purpose,
+        })
+    }
+
+    fn driver(&self, subscription: Arc<Subscription>) -> Amqp10Driver {
+        Amqp10Driver::new(subscription, Arc::clone(&self.publisher))
+    }
+
+    async fn send(&self, queue: &str, message: Message) -> Result<()> {
+        if !message.is_copy() || !Way::is_needed(queue, &message) {
+            return self.publisher.publish(queue, &message).await;
+        }
+        let (home, way) =
+            (Home { server: &self.server, queue, owner: self.claims.slot(queue) }, Way::back_to(queue));
+        Box::pin(home.send(&self.ways, &self.publisher, queue, &way, &message, OnOutage::Wait)).await
+    }
+
+    async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
+        let view = View { queue: name, options: &SourceOptions::default() };
+        let driver = self.driver(self.subscription(view, Purpose::Own(exclusive)));
+        driver.occupy().await?;
+        open_source(driver).await
+    }
+}
+
+impl Backend for Amqp10Backend {
+    fn facts(&self) -> BrokerFacts {
+        BrokerFacts { caveats: super::message::caveats, ..BrokerKind::AMQP10.facts }
+    }
+
+    fn source<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let subscription = self.subscription(view, Purpose::Consume);
+            *subscription.registration.lock() = Some(self.restorer.register(&subscription.queue)?);
+            let driver = self.driver(Arc::clone(&subscription));
+            let source = Engine::open(driver, Arc::new(SystemClock)).await?;
+            let is_single = subscription.checks.read(Declaration::has_single_consumer) == Some(true);
+            let source: Arc<dyn MessageSource> =
+                if is_single { Arc::new(InOrder::new(source)) } else { Arc::new(source) };
+            Ok(source)
+        })
+    }
+
+    fn publish<'a>(&'a self, Publish { queue, message, .. }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !needs_guard(queue, &message) {
+                return self.send(queue, message).await;
+            }
+            let look =
+                |previous: Option<_>| Box::pin(Arguments::find(&self.server, queue, previous.is_none()));
+            let (limit, send) = (self.server.options.publish_limit, |message| self.send(queue, message));
+            Box::pin(self.priorities.publish(queue, message, limit, look, send)).await
+        })
+    }
+
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { refuse_reserved_name(queue) })
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.restorer.prepare_creation(queue).await?;
+            // Declares only missing queues, so that existing ones need no permission.
+            let mut node = self.manage("create queue");
+            node.lock(queue).await?;
+            let dead_letters = dead_letter_queue(queue);
+            let mut missing = Vec::new();
+            for name in [&dead_letters, queue] {
+                match node.describe(name).await {
+                    Ok(found) => {
+                        found.check_type(&SourceOptions::default())?;
+                        note_missing_defaults(&standard_queue(name), &found.declaration.arguments);
+                        let own_settings = found.declaration.own_settings(name);
+                        self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+                    }
+                    Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
+                    Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
+                        missing.push(name)
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            for name in missing {
+                let settings = standard_queue(name);
+                let own_settings = node.declare(&settings).await?.then_some(settings);
+                self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+            }
+            node.release_lock().await;
+            Ok(())
+        })
+    }
+
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { BrokerKind::AMQP10.keying.check_creation(queue, max_per_key).map(|()| None) })
+    }
+
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { BrokerKind::AMQP10.keying.check_conversion(queue, max_per_key) })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            // This waits for the restorer, which may need the lock.
+            self.restorer.forget_queue(queue).await;
+            let mut node = self.manage("delete queue");
+            node.lock(queue).await?;
+            // A missing exchange would end the session that holds the lock.
+            let waits = match wait_queues::find(&mut self.manage("delete queue"), queue).await {
+                // The broker shows them only to a user who may use them.
+                Err(error) if is_forbidden(&error) => Found::new(queue),
+                found => found?,
+            };
+            // Their messages would reach the next queue of this name.
+            for wait in &waits.queues {
+                node.delete(wait).await.map_err(|error| error.with_context("wait queue", wait))?;
+            }
+            self.priorities.forget(queue);
+            match self.claims.take_link(queue) {
+                Some(link) => {
+                    exclusive::delete(&self.server, "delete queue", link.close().await?, queue).await?;
+                }
+                None => node.delete(queue).await?,
+            }
+            for exchange in &waits.exchanges {
+                match node.delete_exchange(exchange).await {
+                    // Such a user has found no wait queue, either.
+                    Err(error) if is_forbidden(&error) => break,
+                    deleted => deleted?,
+                }
+            }
+            super::retry_marker::delete(&mut node, queue).await?;
+            node.release_lock().await;
+            Ok(())
+        })
+    }
+
+    fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { Ok(self.survey(view).await?.stats) })
+    }
+
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
+        Box::pin(async move { self.manage("stats").count(queue).await.map(Survey::from) })
+    }
+
+    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            let declaration = self.manage("find queue").describe(queue).await?.declaration;
+            if declaration.text("x-queue-type") == Some("stream") {
+                return Err(stream_refused("find queue", queue));
+            }
+            Ok(declaration.removing_arguments().collect())
+        })
+    }
+
+    fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move { Ok(wait_queues::find(&mut self.manage("find queue"), queue).await?.queues) })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move { self.manage("empty queue").empty(queue).await })
+    }
+
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.manage("check health").ping().await })
+    }
+
+    fn scan<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let driver = self.driver(self.subscription(View { queue, options }, Purpose::Browse));
+            browse::scan(|| self.manage("browse"), driver, View { queue, options }, visitor).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+                return Ok(options.dead_letters_of(queue));
+            }
+            let found = self.manage("find queue").describe(queue).await?;
+            if let Some(DeadLetterTarget::Queue(name)) = found.dead_letter_target() {
+                return Ok(name.to_owned());
+            }
+            let text = "windlass cannot see which queue is bound to the dead-letter exchange; set \
+                `dead_letter_queue` to that queue";
+            Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
+        })
+    }
+
+    fn publish_to<'a>(
+        &'a self,
+        Routed { exchange, key, message, .. }: Routed<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.publisher.publish_to(exchange, key, &message).await })
+    }
+
+    fn bind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut binder = Binder { node: &mut self.manage("bind"), queue, claim: self.claims.slot(queue) };
+            let declared = binder.bind(exchange, pattern).await?;
+            self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
+            let is_known = self.restorer.with_record(|record| record.calls.owns_exchange(exchange).is_some());
+            let found = match declared {
+                Some(found) => found,
+                // Asks once, because the broker logs each conflict and each refusal.
+                None if is_known => return Ok(()),
+                None => binder.node.declare_exchange(exchange, "topic").await?,
+            };
+            self.restorer
+                .with_record(|record| record.calls.add_exchange(exchange, matches!(found, Exchange::Own)));
+            Ok(())
+        })
+    }
+
+    fn unbind<'a>(&'a self, Binding { queue, exchange, pattern }: Binding<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.restorer.forget_binding(&BindingSpec::queue(queue, exchange, pattern)).await;
+            let mut binder =
+                Binder { node: &mut self.manage("unbind"), queue, claim: self.claims.slot(queue) };
+            binder.unbind(exchange, pattern).await
+        })
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match self.publisher.publish_to(topic, "", &message).await {
+                // The topic has no subscriber, or has never had one.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound)
+                        && error.operation() == "publish" =>
+                {
+                    Ok(())
+                }
+                published => published,
+            }
+        })
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(self.open_exclusive(topic, Exclusive::Subscriber))
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(self.open_exclusive(queue, Exclusive::Claim))
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.restorer_task.abort();
+            self.publisher.close();
+            self.closing.close();
+            self.closing.wait().await;
+        })
+    }
+}

@@ -1,0 +1,83 @@
+//! Reads the messages of a queue, and returns them by closing the link. This does not count against a delivery limit.
+
+use std::time::Duration;
+
+use super::driver::Amqp10Driver;
+use super::management::{Access, Management};
+use super::names;
+use super::spent::is_spent;
+use crate::broker::{View, Visitor};
+use crate::clock::{SystemClock, within};
+use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
+use crate::drivers::rabbitmq::rules::{Depth, Extent};
+use crate::engine::{Credit, Driver, Fetch};
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::Prefetch;
+
+/// A scan ends if no message arrives for this time, because another consumer took the rest.
+const BROWSE_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) async fn scan<'a>(
+    manage: impl Fn() -> Management<'a>,
+    driver: Amqp10Driver,
+    View { queue, options }: View<'_>,
+    mut visitor: Visitor<'_>,
+) -> Result<()> {
+    let mut node = manage();
+    let described = node.describe(queue).await?;
+    described.check_type(options)?;
+    if described.declaration.delays_requeues() {
+        return Err(browsing_refused(queue));
+    }
+    let Depth { messages, has_consumers } = node.count(queue).await?;
+    // The broker can drop each spent letter that is taken and not copied, so the first one must be the last.
+    let may_be_spent = options.dead_letters_of(queue) == queue
+        && described.declaration.text("x-queue-type") != Some("classic");
+    let cannot_copy =
+        may_be_spent && !matches!(node.try_writing(names::queue(queue)).await, Ok(Access::Granted));
+    let largest_page = if cannot_copy { 1 } else { usize::MAX };
+    drop(node);
+    let count = usize::try_from(messages).unwrap_or(usize::MAX);
+    let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
+    let limits = Prefetch::default().with_bytes(usize::MAX).with_ordered(true);
+    let (mut extent, mut first, mut asked) = (Extent::new(count), None, 0);
+    while let wanted @ 1.. = visitor.wanted().min(extent.left()).min(largest_page) {
+        if extent.read() >= asked {
+            asked = extent.read() + wanted;
+        }
+        driver.prefetch(Credit::new(asked, limits)).await?;
+        // After a lost connection, the broker delivers the same messages again.
+        if first.as_ref().is_some_and(|token| driver.is_lost(token)) {
+            return Err(fail(ErrorKind::Disconnected));
+        }
+        let fetched = driver.fetch(Fetch { max: asked - extent.read(), bytes: usize::MAX }).await?;
+        if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
+            break;
+        }
+        // The driver passes a spent letter on only if its copy has failed.
+        if may_be_spent && fetched.iter().any(|(letter, token)| is_spent(letter, token)) {
+            driver.close().await?;
+            return Err(spent_letter_not_copied(queue));
+        }
+        for (message, token) in fetched {
+            first.get_or_insert(token);
+            if extent.admit(&message) {
+                visitor.visit(message);
+            }
+        }
+        if extent.left() == 0 && visitor.wanted() > 0 {
+            extent.extend(usize::try_from(manage().count(queue).await?.messages).unwrap_or(usize::MAX));
+            if extent.is_cut_short() {
+                visitor.give_up();
+            }
+        }
+    }
+    driver.close().await?;
+    let is_starved = extent.read() == 0 && count > 0 && visitor.left() > 0;
+    if is_starved && described.declaration.has_single_consumer() && has_consumers {
+        let text =
+            "cannot browse while the queue's single active consumer is running; pause all consumers first";
+        return Err(fail(ErrorKind::Refused).with_message(text));
+    }
+    Ok(())
+}

@@ -1,0 +1,220 @@
+//! Finds out if a source can work, and if its dead letters would arrive.
+//!
+//! The broker moves dead letters without `native_dead_letters` if the arguments of the queue lead to the same dead-letter
+//! queue. That needs the arguments that `create_queue` sets.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::connection::{LOG, Server};
+use super::description::Description;
+use super::management::{Access, Management};
+use super::names;
+use crate::broker::View;
+use crate::clock::{Clock, SystemClock, after};
+use crate::codec::queue::{missing, missing_exchange};
+use crate::drivers::rabbitmq::rules::declaration::{
+    DeadLetterTarget, Declaration, QueueAddress, missing_target_warning,
+};
+use crate::drivers::rabbitmq::rules::risks::hazards;
+use crate::engine::{Findings, Look};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::source::SourceOptions;
+
+/// The time for which a forbidden test is not repeated, because the broker logs each refusal.
+const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);
+
+/// The result of the last look that the broker has answered.
+#[derive(Default)]
+pub(super) struct Checks {
+    seen: Mutex<Option<Seen>>,
+    has_warned_of_expiry: AtomicBool,
+}
+
+struct Seen {
+    queue: Description,
+    dead_letters: DeadLetterCheck,
+}
+
+#[derive(Clone)]
+struct DeadLetterCheck {
+    /// The warning, or the reason for which dead letters cannot arrive.
+    found: Result<Option<String>>,
+    /// The time before which the check is not repeated.
+    valid_until: Instant,
+}
+
+impl Checks {
+    fn lock(&self) -> MutexGuard<'_, Option<Seen>> {
+        self.seen.lock()
+    }
+
+    /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.
+    pub(super) fn read<T>(&self, property: impl FnOnce(&Declaration) -> T) -> Option<T> {
+        self.lock().as_ref().map(|seen| property(&seen.queue.declaration))
+    }
+
+    /// Returns the `x-message-ttl` of the queue. No client can read that of a policy.
+    pub(super) fn queue_ttl(&self) -> Option<Duration> {
+        let millis = self.read(|found| found.number("x-message-ttl"))??;
+        u64::try_from(millis).ok().map(Duration::from_millis)
+    }
+
+    /// Warns once if the broker may delete a retry at an unknown time, so that no consumer can dead-letter it first.
+    pub(super) fn warn_if_retry_expires(&self, queue: &str, retry: &Message) {
+        if retry.deleted_at().is_none()
+            && self.queue_ttl().is_some()
+            && self.read(|found| found.dead_letter_target(queue).is_none()) == Some(true)
+            && !self.has_warned_of_expiry.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: LOG, queue, id = retry.id(),
+                "the broker may drop a message whose TTL ends before its retry is due, because the message has no \
+                 `timestamp` that shows when it was enqueued; give the queue a dead-letter exchange"
+            );
+        }
+    }
+
+    /// Repeats the last warnings if the broker cannot be asked.
+    pub(super) async fn look(&self, request: Look, server: &Server, view: View<'_>) -> Result<Findings> {
+        let mut node = Management::new(server, request.operation);
+        match node.connect().await {
+            Ok(()) => self.inspect(&mut node, server, view, request.is_first).await?,
+            Err(error) if request.is_first => return Err(error),
+            // An open link outlasts a changed password and a limit for connections. Otherwise, its fetches fail.
+            Err(error) => {
+                let error = Chain(&error);
+                tracing::debug!(target: LOG, queue = view.queue, error = %Escaped(&error), "cannot check the queue");
+            }
+        }
+        let mut findings = Findings::default();
+        if let Some(seen) = &*self.lock()
+            && let Some(text) = seen.dead_letters.found.clone()?
+        {
+            findings.warn("dead letters", text);
+        }
+        Ok(findings)
+    }
+
+    async fn inspect(
+        &self,
+        node: &mut Management<'_>,
+        server: &Server,
+        view: View<'_>,
+        is_first: bool,
+    ) -> Result<()> {
+        let Some(queue) = node.try_describe(view.queue).await? else { return Ok(()) };
+        queue.check_type(view.options)?;
+        // Later, the link of the source shows this, and a second consumer could disturb it.
+        if is_first && let Access::Forbidden(error) = node.try_reading(view.queue).await? {
+            return Err(error);
+        }
+        let last = self.lock().as_ref().map(|seen| seen.dead_letters.clone());
+        let dead_letters = match last.filter(|last| SystemClock.now() < last.valid_until) {
+            Some(last) => last,
+            None => {
+                let found = match inspect_dead_letters(node, &queue, view.options).await {
+                    Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
+                        return Err(error);
+                    }
+                    found => found,
+                };
+                let valid_for =
+                    if found.is_ok() && node.was_forbidden() { REFUSAL_TIME } else { Duration::ZERO };
+                DeadLetterCheck { found, valid_until: after(SystemClock.now(), valid_for) }
+            }
+        };
+        if self.read(|known| *known == queue.declaration) != Some(true) {
+            let address = QueueAddress {
+                virtual_host: &server.options.virtual_host,
+                queue: &queue.name,
+                version: None,
+            };
+            server.risks.report(
+                &queue.name,
+                hazards(&queue.declaration, address),
+                &view.options.accepted_risks,
+            );
+        }
+        *self.lock() = Some(Seen { queue, dead_letters });
+        Ok(())
+    }
+}
+
+/// Returns an error if the options cannot work, and a warning if dead letters may be held up or dropped.
+async fn inspect_dead_letters(
+    node: &mut Management<'_>,
+    queue: &Description,
+    options: &SourceOptions,
+) -> Result<Option<String>> {
+    let (name, is_chosen) = (options.dead_letters_of(&queue.name), options.dead_letter_queue.is_some());
+    let is_moved = queue.moves_dead_letters_to(options).is_some();
+    if options.native_dead_letters && (is_moved || !is_chosen) {
+        return inspect_native(node, queue, options).await;
+    }
+    if name == queue.name || options.discard_dead_letters {
+        return Ok(None);
+    }
+    Ok(match node.try_writing(names::queue(&name)).await? {
+        Access::Missing if is_chosen => return Err(missing(node.operation, &name)),
+        Access::Missing if is_moved => Some(missing_target_warning(&name)),
+        Access::Missing => Some(format!(
+            "dead-letter queue \"{name}\" does not exist yet; windlass will create it when needed, but that \
+             requires the configure permission; to be safe, create the queue now with `create_queue`"
+        )),
+        Access::Forbidden(_) if !is_moved => Some(format!(
+            "dead letters will stay in their original queue, because the user lacks the permission to \
+             publish to queue \"{name}\"; grant `write` on `amq.default`"
+        )),
+        _ if options.native_dead_letters => Some(format!(
+            "ignoring `native_dead_letters`, because the queue has no usable `x-dead-letter-exchange` argument; \
+             windlass publishes dead letters to queue \"{name}\" itself, so you can remove that option"
+        )),
+        _ => None,
+    })
+}
+
+async fn inspect_native(
+    node: &mut Management<'_>,
+    queue: &Description,
+    options: &SourceOptions,
+) -> Result<Option<String>> {
+    let Some(target) = queue.dead_letter_target() else {
+        let text = "`native_dead_letters` is set, but the queue has no usable `x-dead-letter-exchange` \
+            argument; remove that option, or name the dead-letter queue with `dead_letter_queue`";
+        return Err(Error::new(ErrorKind::Invalid, node.operation)
+            .with_message(text)
+            .with_context("queue", &queue.name));
+    };
+    check_target(node, target, options)
+        .await
+        .map_err(|error| error.with_context("option", "native_dead_letters"))?;
+    let warning = "the broker may drop dead letters that it cannot deliver to a queue; add \
+        \"dead-letter-strategy\": \"at-least-once\" and \"overflow\": \"reject-publish\" to the queue's \
+        policy";
+    Ok((!queue.confirms_dead_letters()).then(|| warning.to_owned()))
+}
+
+/// Returns `NotFound` if the place to which the broker moves dead letters is missing, or the chosen queue behind it.
+pub(super) async fn check_target(
+    node: &mut Management<'_>,
+    target: DeadLetterTarget<'_>,
+    options: &SourceOptions,
+) -> Result<()> {
+    let queue = match target {
+        DeadLetterTarget::Queue(name) => Some(name),
+        DeadLetterTarget::Exchange(name) => {
+            if matches!(node.try_writing(names::exchange(name)).await?, Access::Missing) {
+                return Err(missing_exchange(node.operation, name));
+            }
+            options.dead_letter_queue.as_deref()
+        }
+    };
+    match queue {
+        Some(name) if !node.exists(name).await? => Err(missing(node.operation, name)),
+        _ => Ok(()),
+    }
+}

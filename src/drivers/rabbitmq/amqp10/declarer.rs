@@ -1,0 +1,119 @@
+//! Sends the requests of the restorer to the management node.
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, FutureExt, ready};
+
+use super::binder::Binder;
+use super::connection::Server;
+use super::exclusive::Claims;
+use super::link::Link;
+use super::management::{Access, Exchange, Management};
+use super::names;
+use crate::drivers::rabbitmq::restore::{Declared, Object, Protocol, Requests, Via};
+use crate::error::{Error, ErrorKind, Result};
+
+const OPERATION: &str = "restore";
+
+pub(super) struct Declarer {
+    pub(super) server: Arc<Server>,
+    pub(super) claims: Arc<Claims>,
+}
+
+impl Protocol for Declarer {
+    /// Each series of requests opens a new connection, so it depends on no earlier one.
+    fn reconnect(&self) -> BoxFuture<'_, Result<()>> {
+        ready(Ok(())).boxed()
+    }
+
+    fn requests(&self) -> Box<dyn Requests + '_> {
+        Box::new(Session { node: Management::new(&self.server, OPERATION), claims: &self.claims })
+    }
+}
+
+struct Session<'a> {
+    node: Management<'a>,
+    claims: &'a Claims,
+}
+
+impl Session<'_> {
+    /// Only its source can create a claimed queue, because the queue belongs to the connection of that source.
+    fn check_claim(&self, queue: &str) -> Declared {
+        // Reading shows if the connection has ended.
+        if self.claims.slot(queue).is_some_and(|slot| slot.with(Link::read_arrived).is_ok()) {
+            return Declared::Done;
+        }
+        let text = format!("exclusive queue {queue:?} returns when its source reconnects");
+        Declared::Failed(Error::new(ErrorKind::AlreadyClaimed, OPERATION).with_message(text))
+    }
+
+    async fn declare(&mut self, object: &Object) -> Result<Declared> {
+        let has_own_settings = match object {
+            Object::Exchange(exchange) => {
+                match self.node.declare_exchange(&exchange.name, &exchange.kind).await? {
+                    Exchange::Own => true,
+                    Exchange::Foreign { kind } if kind != exchange.kind => {
+                        let text = format!(
+                            "{object} has returned as a {kind} exchange, which does not match the patterns of \
+                             `bind`; delete it, so that it can be created as a topic exchange again"
+                        );
+                        return Ok(Declared::OtherType(refused(text)));
+                    }
+                    Exchange::Foreign { .. } => false,
+                    Exchange::Forbidden(error) => return Err(error),
+                }
+            }
+            // Declares only a missing queue, so that an existing one needs no permission.
+            Object::Queue(queue) => self.node.exists(&queue.name).await? || self.node.declare(queue).await?,
+            Object::Binding(binding) => {
+                let queue = binding.destination.name();
+                let mut binder = Binder { node: &mut self.node, queue, claim: self.claims.slot(queue) };
+                binder.bind_existing(&binding.source, &binding.key).await?;
+                true
+            }
+        };
+        if has_own_settings {
+            return Ok(Declared::Done);
+        }
+        Ok(Declared::Conflict(refused(format!("{object} already exists with different settings"))))
+    }
+
+    async fn restore_one(&mut self, object: &Object) -> Result<Declared> {
+        if let Object::Queue(queue) = object
+            && queue.exclusive
+        {
+            return Ok(self.check_claim(&queue.name));
+        }
+        // A broker that answers nothing, or blocks all requests, says nothing about this object.
+        self.node.connect().await?;
+        self.node.check_alarm()?;
+        match self.declare(object).await {
+            Err(error) if !matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout) => {
+                Ok(Declared::Failed(error.with_context("object", object.to_string())))
+            }
+            declared => declared,
+        }
+    }
+}
+
+fn refused(text: String) -> Error {
+    Error::new(ErrorKind::Refused, OPERATION).with_message(text)
+}
+
+/// The management node gets one request at a time, so each call answers only for the first item of its list. The
+/// [`Binder`] finds the connection of a claim, so no request needs its [`Via`].
+impl Requests for Session<'_> {
+    fn restore<'a>(&'a mut self, _: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>> {
+        Box::pin(async move { Ok(vec![self.restore_one(&objects[0]).await?]) })
+    }
+
+    fn lacks_queues<'a>(&'a mut self, _: Via, queues: &'a [String]) -> BoxFuture<'a, Result<Vec<bool>>> {
+        Box::pin(async move { Ok(vec![!self.node.exists(&queues[0]).await?]) })
+    }
+
+    fn lacks_exchange<'a>(&'a mut self, _: Via, exchange: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            Ok(matches!(self.node.try_writing(names::exchange(exchange)).await?, Access::Missing))
+        })
+    }
+}

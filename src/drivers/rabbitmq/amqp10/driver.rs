@@ -1,0 +1,526 @@
+//! Fetches and settles the messages of one queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
+use futures::future::join_all;
+use tokio::sync::{Mutex, OnceCell};
+
+use super::checks::check_target;
+use super::connection::{LOG, from_queue};
+use super::errors::in_alarm;
+use super::exclusive::{self, Exclusive};
+use super::link::{Link, Token};
+use super::management::Management;
+use super::publisher::Publisher;
+use super::receiver::Receiver;
+use super::subscription::{Purpose, Subscription};
+use super::wait_queues::Home;
+use super::{names, outcome, release, retention, retry_marker, spent};
+use crate::broker::View;
+use crate::broker::topology::standard::standard_queue;
+use crate::broker::topology::subscriber_stem;
+use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::missing;
+use crate::drivers::rabbitmq::delay::{Group, Way, WayBuilder};
+use crate::drivers::rabbitmq::facts::keyed;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+use crate::drivers::rabbitmq::restore::lock::LastSeen;
+use crate::drivers::rabbitmq::rules::declaration::Declaration;
+use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
+use crate::drivers::rabbitmq::rules::{self, counted_for, unanswered};
+use crate::drivers::shared::connecting::reconnect::Reconnecting;
+use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::publishing::gate::OnOutage;
+use crate::engine::{
+    Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SortedQueue, SourceFacts,
+};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
+
+pub(super) struct Amqp10Driver {
+    subscription: Arc<Subscription>,
+    publisher: Arc<Publisher>,
+    receiver: Reconnecting<Receiver>,
+    /// Held while the credit changes, because only one task can wait for the reply.
+    changing: Mutex<()>,
+    dead_letters_seen: LastSeen,
+    /// `None` for an exclusive queue, which no other process continues.
+    retry_marker: Option<String>,
+}
+
+impl Amqp10Driver {
+    pub(super) fn new(subscription: Arc<Subscription>, publisher: Arc<Publisher>) -> Self {
+        let shared = Arc::clone(&subscription);
+        let receiver =
+            Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
+        let retry_marker = rules::retry_marker::name(&subscription.queue)
+            .filter(|_| subscription.purpose == Purpose::Consume);
+        Self {
+            subscription,
+            publisher,
+            receiver,
+            changing: Mutex::default(),
+            dead_letters_seen: LastSeen::default(),
+            retry_marker,
+        }
+    }
+
+    /// Creates an exclusive queue at once, so that the caller gets the error.
+    pub(super) async fn occupy(&self) -> Result<()> {
+        // The errors of a connect count as transient, but a missing permission or a name that is in use will last.
+        self.receiver.get().await.map(drop).map_err(|error| {
+            let lasts = error.is_for_missing_permission()
+                || matches!(
+                    error.kind(),
+                    ErrorKind::AlreadyClaimed | ErrorKind::Invalid | ErrorKind::Unsupported
+                );
+            if lasts { error.with_transient(false) } else { error }
+        })
+    }
+
+    /// Returns the queue for the dead letters that the source publishes itself.
+    fn dead_letter_queue(&self) -> String {
+        let Subscription { queue, options, purpose, .. } = &*self.subscription;
+        match purpose {
+            Purpose::Own(Exclusive::Subscriber) => options.dead_letters_of(&subscriber_stem(queue)),
+            _ => options.dead_letters_of(queue),
+        }
+    }
+
+    fn is_keyed(&self) -> bool {
+        self.subscription.checks.read(|queue| keyed::obstacle(&queue.arguments).is_none()) == Some(true)
+    }
+
+    /// Returns `None` unless the queue sorts, and the source may probe it and reorder its messages.
+    fn sorted_queue(&self) -> Option<SortedQueue> {
+        let scale = self.subscription.checks.read(|queue| {
+            let is_free = !queue.has_single_consumer() && !queue.delays_requeues();
+            Levels::of(&queue.arguments, None).scale().filter(|_| is_free)
+        })??;
+        let pushed = self.receiver.current()?.slot.lock().as_ref()?.sortable_arrivals()?;
+        Some(SortedQueue { scale, pushed })
+    }
+
+    fn connected(&self, operation: &'static str) -> Result<Arc<Receiver>> {
+        self.receiver.current().ok_or_else(|| Error::new(ErrorKind::Disconnected, operation))
+    }
+
+    async fn connect(&self) -> Result<Arc<Receiver>> {
+        // The queue or the host has worked before, or was not checked. Either can be replaced again.
+        let receiver = self.receiver.get().await.map_err(|error| error.with_transient(true))?;
+        receiver.slot.set_released(false);
+        Ok(receiver)
+    }
+
+    async fn replace_spent(&self, receiver: &Receiver) -> Result<()> {
+        spent::replace(&self.subscription.queue, &receiver.slot, &self.publisher).await
+    }
+
+    /// Closes the link, and deletes an exclusive queue.
+    async fn end(&self, link: Link, receiver: &Receiver) -> Result<()> {
+        let (session, Subscription { server, purpose, queue, .. }) =
+            (link.close().await?, &*self.subscription);
+        if *purpose == Purpose::Own(Exclusive::Claim)
+            && let Err(error) =
+                Box::pin(WayBuilder::release_claim(queue, Home { server, queue, owner: None }.commands()))
+                    .await
+        {
+            tracing::debug!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "the exchange for delayed messages stays for the next owner"
+            );
+        }
+        if let (Purpose::Own(_), Some(queue)) = (purpose, receiver.description.get())
+            && let Err(error) = exclusive::delete(server, "close", session, &queue.name).await
+        {
+            let error = Chain(&error);
+            tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(&error), "the queue ends with its connection instead");
+        }
+        Ok(())
+    }
+}
+
+/// The settlement of a batch. Its dead letters share their requests to the broker.
+struct Settling<'a> {
+    driver: &'a Amqp10Driver,
+    receiver: &'a Receiver,
+    is_moved: OnceCell<Result<bool>>,
+}
+
+impl Settling<'_> {
+    async fn settle(&self, token: &Token, action: &Action) -> Result<()> {
+        let outcome: DeliveryState = match action {
+            _ if token.has_lost_its_link() => return Err(Error::new(ErrorKind::Stale, "settle")),
+            Action::Remove => Accepted {}.into(),
+            Action::Requeue => Released {}.into(),
+            Action::Extend => return Ok(()),
+            Action::Retry { message, delay } => match self.driver.subscription.purpose {
+                // This future is large.
+                Purpose::Own(exclusive) => {
+                    Box::pin(self.retry_as_copy(exclusive, token, message, *delay)).await?
+                }
+                _ => {
+                    self.check_delays()?;
+                    let Subscription { queue, checks, .. } = &*self.driver.subscription;
+                    checks.warn_if_retry_expires(queue, message);
+                    outcome::retry(token, queue, message, *delay).into()
+                }
+            },
+            // This future is large.
+            Action::DeadLetter(message) => Box::pin(self.dead_letter(token, message)).await?,
+        };
+        self.receiver.slot.with(|link| link.settle(token, outcome))??;
+        self.receiver.slot.flush_soon();
+        Ok(())
+    }
+
+    /// Refuses a retry, so that it waits in the process, unless the queue is known to delay it. A classic queue would
+    /// deliver the message again at once, as the same attempt.
+    fn check_delays(&self) -> Result<()> {
+        let is_quorum = self.receiver.description.get().map(|found| found.declaration.is_quorum());
+        let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Declaration::is_quorum)) {
+            Some(true) => return Ok(()),
+            Some(false) => "only quorum queues can delay messages over AMQP 1.0; use a quorum queue, or \
+                connect with `amqp://`"
+                .to_owned(),
+            None => String::from(
+                "cannot schedule a delayed retry during a memory or disk alarm; free up memory or disk space on \
+                 the broker",
+            ),
+        };
+        Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))
+    }
+
+    /// Stores the next attempt of a message from an exclusive queue. After `Refused`, the retry waits in the process.
+    async fn retry_as_copy(
+        &self,
+        exclusive: Exclusive,
+        token: &Token,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<DeliveryState> {
+        let Amqp10Driver { subscription, publisher, .. } = self.driver;
+        let refused =
+            |error: Error| Error::new(ErrorKind::Refused, "retry").with_transient(false).with_source(error);
+        if token.returned.is_none() {
+            return Err(refused(unreadable("retry")));
+        }
+        self.check_copy("retry", token)?;
+        let name = &subscription.queue;
+        let queue = self.receiver.description.get().map_or(name, |description| &description.name);
+        let copy = &counted_for(&message.clone().with_unsettled_deliveries(0), queue);
+        let stored = if delay.is_zero() && !Way::is_needed(queue, copy) {
+            publisher.publish_for(name, &names::queue(queue), copy, OnOutage::Fail).await
+        } else {
+            let group = if exclusive == Exclusive::Subscriber { Group::Temporary(0) } else { Group::Usual };
+            let home =
+                Home { server: &subscription.server, queue, owner: Some(Arc::clone(&self.receiver.slot)) };
+            home.send(
+                &subscription.ways,
+                publisher,
+                name,
+                &Way::new(queue, delay, group),
+                copy,
+                OnOutage::Fail,
+            )
+            .await
+        };
+        match stored {
+            // A requeue would repeat this attempt for ever.
+            Err(error) if error.kind() == ErrorKind::Invalid => Err(refused(error)),
+            stored => stored.map(|()| Accepted {}.into()),
+        }
+    }
+
+    /// Returns an error if a copy must not be published now.
+    fn check_copy(&self, operation: &'static str, token: &Token) -> Result<()> {
+        // The broker may have taken the message back, and delivers it again.
+        if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
+            return Err(Error::new(ErrorKind::Stale, "settle"));
+        }
+        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
+        if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
+            return Err(in_alarm(operation));
+        }
+        Ok(())
+    }
+
+    /// Returns the outcome for a dead letter. Publishes a copy first, unless the broker moves it.
+    async fn dead_letter(&self, token: &Token, message: &Message) -> Result<DeliveryState> {
+        if self.is_moved.get_or_init(|| self.prepare_moves()).await.clone()? {
+            return Ok(outcome::dead_letter(token, message).into());
+        }
+        if token.returned.is_none() {
+            return Err(unreadable("dead-letter"));
+        }
+        self.check_copy("dead-letter", token)?;
+        self.publish_copy(&message.clone().with_attempt(1).with_unsettled_deliveries(0)).await?;
+        Ok(Accepted {}.into())
+    }
+
+    /// Returns true if the broker moves the dead letters of this batch, and makes sure that their destination exists.
+    ///
+    /// The arguments do not show whether the broker would keep them otherwise: a policy with `overflow` ends at-least-once
+    /// dead-lettering, and no client can read it.
+    async fn prepare_moves(&self) -> Result<bool> {
+        let Subscription { server, queue, options, .. } = &*self.driver.subscription;
+        let mut node = Management::new(server, "dead-letter");
+        let description = match self.receiver.description.get() {
+            Some(known) => known,
+            None => {
+                let found = node.describe(queue).await?;
+                self.receiver.description.get_or_init(|| found)
+            }
+        };
+        let Some(target) = description.moves_dead_letters_to(options) else { return Ok(false) };
+        // The link may still work. The letter then waits, instead of running again.
+        let unchecked = |advice: &str, error: Error| {
+            let text = format!("cannot check that the destination of the dead letter exists; {advice}");
+            Error::new(ErrorKind::Refused, "dead-letter").with_message(text).with_source(error)
+        };
+        if let Err(error) = node.connect().await {
+            return Err(unchecked("if the broker limits connections, allow one more connection", error));
+        }
+        match check_target(&mut node, target, options).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && self.may_create_queue() => {
+                self.driver.dead_letters_seen.forget_before(SystemClock.now()).await;
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(unchecked("the letter stays in its queue until the broker answers", error));
+            }
+            checked => checked?,
+        }
+        if self.may_create_queue() {
+            self.ensure_dead_letter_queue(&mut node).await?;
+        }
+        Ok(true)
+    }
+
+    /// Returns true if no option is about the dead-letter queue.
+    fn may_create_queue(&self) -> bool {
+        let options = &self.driver.subscription.options;
+        options.dead_letter_queue.is_none() && !options.native_dead_letters
+    }
+
+    /// Waits for another replica that creates the dead-letter queue, or else creates a missing one.
+    async fn ensure_dead_letter_queue(&self, node: &mut Management<'_>) -> Result<()> {
+        let queue = standard_queue(&self.driver.dead_letter_queue());
+        self.driver.dead_letters_seen.check_if_due(Box::pin(node.ensure_exists(&queue))).await
+    }
+
+    async fn publish_copy(&self, copy: &Message) -> Result<()> {
+        let name = self.driver.dead_letter_queue();
+        let store = async || {
+            if self.may_create_queue() {
+                let mut node = Management::new(&self.driver.subscription.server, "dead-letter");
+                self.ensure_dead_letter_queue(&mut node).await?;
+            }
+            self.driver.publisher.publish_copy(&name, copy).await
+        };
+        let is_missing = |error: &Error| error.kind() == ErrorKind::Unroutable;
+        let start = SystemClock.now();
+        let mut published = store().await;
+        if self.may_create_queue() && published.as_ref().is_err_and(is_missing) {
+            self.driver.dead_letters_seen.forget_before(start).await;
+            published = store().await;
+        }
+        published.map_err(|error| if is_missing(&error) { missing("dead-letter", &name) } else { error })
+    }
+}
+
+fn unreadable(operation: &'static str) -> Error {
+    let text = "the message cannot be read over AMQP 1.0; consume it with `amqp://`";
+    Error::new(ErrorKind::Unsupported, operation).with_message(text)
+}
+
+impl Driver for Amqp10Driver {
+    type Token = Token;
+
+    fn queue_name(&self) -> &str {
+        &self.subscription.queue
+    }
+
+    fn dead_letter_destination(&self, _: &Message) -> Destination {
+        let Subscription { queue, options, checks, .. } = &*self.subscription;
+        if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+            return Destination::Queue(self.dead_letter_queue());
+        }
+        let target = checks.read(|found| found.dead_letter_target(queue).map(Destination::from));
+        target.flatten().unwrap_or(Destination::Unknown)
+    }
+
+    fn facts(&self) -> SourceFacts {
+        let Subscription { server, checks, purpose, .. } = &*self.subscription;
+        // A copy goes to the end of its queue.
+        let retries_with_copies = matches!(purpose, Purpose::Own(_));
+        let capabilities = Capabilities::new()
+            .with_retries_overtake(!retries_with_copies)
+            .with_wait_queues(retries_with_copies);
+        let usual = SourceFacts::new("rabbitmq", capabilities);
+        let usual =
+            SourceFacts { is_subscriber: matches!(purpose, Purpose::Own(Exclusive::Subscriber)), ..usual };
+        // Each pause or stop would delay all prefetched messages.
+        let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
+        SourceFacts {
+            prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
+            keys: KeyFacts { is_left_to_consumer: self.is_keyed(), ..KeyFacts::default() },
+            retry_limits: RetryLimits { retention: checks.queue_ttl(), ..BrokerKind::AMQP10.retry_limits },
+            retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
+            looks: purpose.has_bindings(),
+            lost_connections: server.dialer.lost_connections(),
+            is_outage_logged: server.dialer.has_just_warned(),
+            sorted: self.sorted_queue(),
+            ..usual
+        }
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        let Subscription { server, queue, options, checks, purpose, restorer, .. } = &*self.subscription;
+        // Without a link, the queue may be missing or have another owner.
+        let has_link = self.receiver.current().is_some();
+        let restored = if has_link { restorer.check_bindings(queue) } else { Ok(()) };
+        let mut findings = match purpose {
+            Purpose::Consume => checks.look(request, server, View { queue, options }).await?,
+            _ => Findings::default(),
+        };
+        // A claim loses its bindings with its link.
+        findings.is_provisional |=
+            !has_link && (*purpose != Purpose::Consume || restorer.is_restoring(queue));
+        restored.map(|()| findings)
+    }
+
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
+        let receiver = self.connected("receive")?;
+        self.replace_spent(&receiver).await?;
+        let has_late_returns = receiver.slot.with(|link| {
+            link.read_arrived()?;
+            Ok(link.late_returns.is_found())
+        })?;
+        if has_late_returns && self.is_keyed() {
+            return Err(out_of_order(&self.subscription.server.options.virtual_host, self.queue_name()));
+        }
+        match receiver.slot.with(|link| Ok((link.fetch(max, bytes), link.is_silent())))? {
+            (messages, true) if messages.is_empty() => Err(unanswered("receive", self.queue_name())),
+            // The retry of an exclusive queue is a copy, which does not expire.
+            (messages, _) if matches!(self.subscription.purpose, Purpose::Own(_)) => Ok(messages),
+            (messages, _) => {
+                let (queue_ttl, now) = (self.subscription.checks.queue_ttl(), SystemClock.wall());
+                let add_retention = |(message, token)| (retention::add(message, queue_ttl, now), token);
+                Ok(messages.into_iter().map(add_retention).collect())
+            }
+        }
+    }
+
+    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let Some(receiver) = &self.receiver.current() else {
+            return Ok(vec![Err(Error::new(ErrorKind::Stale, "settle")); batch.len()]);
+        };
+        if batch.iter().all(|(_, action)| matches!(action, Action::Remove)) {
+            let results = receiver.slot.with(|link| {
+                link.read_arrived()?;
+                Ok(batch.iter().map(|(token, _)| link.ack(token)).collect())
+            });
+            receiver.slot.flush_soon();
+            return results;
+        }
+        let settling = Settling { driver: self, receiver, is_moved: OnceCell::new() };
+        Ok(join_all(batch.iter().map(|(token, action)| settling.settle(token, action))).await)
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        let Some(marker) = &self.retry_marker else { return Ok(Vec::new()) };
+        retry_marker::read(&self.subscription.server, marker).await
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        let Some(marker) = &self.retry_marker else { return Ok(()) };
+        retry_marker::edit(&self.subscription.server, &self.publisher, marker, edit).await
+    }
+
+    async fn wait(&self) {
+        if let Some(receiver) = self.receiver.current() {
+            // After an error, the next fetch connects again.
+            let _ = receiver.slot.wait_until(Link::has_arrivals).await;
+        }
+    }
+
+    fn is_lost(&self, token: &Token) -> bool {
+        let holds =
+            |receiver: Arc<Receiver>| receiver.slot.lock().as_ref().is_some_and(|link| link.holds(token));
+        !self.receiver.current().is_some_and(holds)
+    }
+
+    fn has_timed_out(&self) -> bool {
+        let has_timed_out =
+            |receiver: Arc<Receiver>| receiver.slot.lock().as_ref().is_some_and(|link| link.has_timed_out);
+        self.receiver.current().is_some_and(has_timed_out)
+    }
+
+    async fn prefetch(&self, Credit { count, limits, further }: Credit) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        *self.subscription.limits.lock() = limits;
+        let receiver = if count == 0 { self.receiver.current() } else { Some(self.connect().await?) };
+        let Some(Receiver { slot, .. }) = receiver.as_deref() else { return Ok(()) };
+        let surplus = match further {
+            Some(further) => slot.with(|link| link.probe(further))?,
+            None => slot.with(|link| link.set_window(count, limits))?,
+        };
+        slot.flush()?;
+        if surplus.is_some() {
+            // Messages may still be on their way.
+            from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
+        }
+        if count == 0 && limits.ordered {
+            return release::keep_order(&self.subscription, slot, limits).await;
+        }
+        let Some(keep) = surplus.filter(|_| count > 0 && !limits.ordered) else {
+            return Ok(()); // `flush` requeues the surplus, after the older messages
+        };
+        slot.with(|link| link.queue_release(keep))?;
+        slot.flush()
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        let receiver = self.receiver.current();
+        let Some(receiver @ Receiver { slot, description, .. }) = receiver.as_deref() else { return Ok(()) };
+        if slot.lock().as_ref().is_none_or(|link| link.credit > 0) {
+            return Ok(());
+        }
+        self.replace_spent(receiver).await?;
+        slot.set_released(false); // keeps the link open for the reply
+        slot.with(|link| link.queue_release(0))?;
+        slot.flush()?;
+        slot.with(Link::queue_echo)?;
+        slot.flush()?;
+        let confirmed =
+            from_queue("release", self.queue_name(), slot.wait_until(|link| link.confirmed)).await;
+        // A single active consumer must leave for the next one. Others stay, because an unused queue can expire.
+        slot.set_released(description.get().is_none_or(|found| found.declaration.has_single_consumer()));
+        confirmed
+    }
+
+    async fn close(&self) -> Result<()> {
+        let receiver = self.receiver.close();
+        if let Some(receiver) = &receiver {
+            // This fails only if the link has ended, and its messages have returned.
+            let _ = self.replace_spent(receiver).await;
+        }
+        drop(self.subscription.registration.lock().take());
+        if self.subscription.purpose == Purpose::Own(Exclusive::Claim) {
+            self.subscription.restorer.release(self.queue_name());
+        }
+        let link = receiver.as_ref().and_then(|receiver| receiver.slot.lock().take());
+        let closed = match link.zip(receiver) {
+            Some((link, receiver)) => self.end(link, &receiver).await,
+            None => Ok(()),
+        };
+        self.subscription.closing.close();
+        self.subscription.closing.wait().await;
+        closed
+    }
+}

@@ -1,0 +1,85 @@
+//! Reads, replaces and deletes the [retry marker](crate::drivers::rabbitmq::rules::retry_marker) of a queue.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+
+use super::connection::{Server, in_time};
+use super::errors::is_forbidden;
+use super::link::{Link, Reading, Token};
+use super::management::Management;
+use super::publisher::Publisher;
+use crate::drivers::rabbitmq::rules::retry_marker::{MOST_TEXTS, name, spec};
+use crate::engine::EditMarker;
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+const STORE: &str = "store retries";
+
+pub(super) async fn read(server: &Server, marker: &str) -> Result<Vec<Bytes>> {
+    let Some(Taken { link, texts, .. }) = take("read retries", server, marker).await? else {
+        return Ok(Vec::new());
+    };
+    link.close().await?;
+    Ok(texts)
+}
+
+pub(super) async fn edit(
+    server: &Server,
+    publisher: &Publisher,
+    marker: &str,
+    edit: EditMarker<'_>,
+) -> Result<()> {
+    let taken = take(STORE, server, marker).await?;
+    let edited = edit(taken.as_ref().map_or(&[], |taken| &taken.texts)).map(Message::new);
+    if let Some(message) = &edited {
+        if taken.is_none() {
+            Management::new(server, STORE).put_queue(&spec(marker)).await?;
+        }
+        publisher.publish_copy(marker, message).await?;
+    }
+    let Some(Taken { mut link, tokens, .. }) = taken else { return Ok(()) };
+    tokens.iter().try_for_each(|token| link.ack(token))?;
+    let session = link.close().await?;
+    // If the queue was empty, another process holds its message.
+    if edited.is_none() && !tokens.is_empty() {
+        Management::on(server, STORE, session)?.delete(marker).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the marker of a queue, if it has one and the user may. Otherwise, the marker expires.
+pub(super) async fn delete(node: &mut Management<'_>, queue: &str) -> Result<()> {
+    let Some(marker) = name(queue) else { return Ok(()) };
+    match node.delete(&marker).await {
+        Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => Ok(()),
+        deleted => deleted,
+    }
+}
+
+/// The messages of a marker, and the link that holds them.
+struct Taken {
+    link: Link,
+    texts: Vec<Bytes>,
+    tokens: Vec<Token>,
+}
+
+/// Returns `None` if there is no marker.
+async fn take(operation: &'static str, server: &Server, marker: &str) -> Result<Option<Taken>> {
+    let (session, _) = server.open().await?;
+    let mut link = match in_time(operation, Link::attach(session, marker, Reading::default())).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        attached => attached?,
+    };
+    // The link must end without credit, or it would get the message that a writer publishes next.
+    for credit in [MOST_TEXTS, 0] {
+        link.queue_credit(credit)?;
+        link.queue_echo()?;
+        in_time(operation, poll_fn(|context| link.poll_flush(context))).await?;
+        in_time(operation, poll_fn(|context| link.poll_until(context, |link| link.confirmed))).await?;
+    }
+    let taken = link.fetch(MOST_TEXTS, usize::MAX).into_iter();
+    let (texts, tokens) =
+        taken.map(|(message, token)| (Bytes::copy_from_slice(message.body()), token)).unzip();
+    Ok(Some(Taken { link, texts, tokens }))
+}

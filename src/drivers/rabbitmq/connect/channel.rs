@@ -1,0 +1,74 @@
+//! A channel that knows why the broker has closed it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::errors::classify;
+use super::peer::{Peer, Refusal};
+use super::renewal::Renewal;
+use crate::clock::{SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::Address;
+
+/// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
+pub(in crate::drivers::rabbitmq) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// A channel of lapin. Its errors lack the broker's reason, which [`Peer`] has kept from it.
+#[derive(Clone)]
+pub(in crate::drivers::rabbitmq) struct Channel {
+    inner: lapin::Channel,
+    refusal: Refusal,
+    pub(in crate::drivers::rabbitmq) host: Arc<Address>,
+    /// A channel keeps its connection open, even after a newer one has replaced that.
+    _renewal: Option<Renewal>,
+}
+
+impl Channel {
+    pub(in crate::drivers::rabbitmq) async fn open(
+        connection: &lapin::Connection,
+        peer: &Peer,
+        host: &Arc<Address>,
+        renewal: Option<Renewal>,
+    ) -> Result<Self> {
+        let inner = answer("open channel", connection.create_channel()).await?;
+        Ok(Self { refusal: peer.refusal(inner.id()), inner, host: Arc::clone(host), _renewal: renewal })
+    }
+
+    /// Returns the error with which the broker has closed the channel.
+    pub(in crate::drivers::rabbitmq) fn refusal(&self) -> Option<lapin::Error> {
+        self.refusal.get().map(|error| lapin::ErrorKind::ProtocolError(error.clone()).into())
+    }
+
+    /// Runs a command on this channel. If it fails, returns the broker's reason.
+    pub(in crate::drivers::rabbitmq) async fn run<T>(
+        &self,
+        command: impl Future<Output = lapin::Result<T>>,
+    ) -> lapin::Result<T> {
+        command.await.map_err(|error| self.refusal().unwrap_or(error))
+    }
+
+    /// Runs a command on this channel, for at most [`ANSWER_LIMIT`].
+    pub(in crate::drivers::rabbitmq) async fn answer<T>(
+        &self,
+        operation: &'static str,
+        command: impl Future<Output = lapin::Result<T>>,
+    ) -> Result<T> {
+        answer(operation, self.run(command)).await
+    }
+}
+
+impl Deref for Channel {
+    type Target = lapin::Channel;
+
+    fn deref(&self) -> &lapin::Channel {
+        &self.inner
+    }
+}
+
+async fn answer<T>(operation: &'static str, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+    match within(&SystemClock, ANSWER_LIMIT, command).await {
+        Some(answer) => answer.map_err(|error| classify(operation, &error)),
+        None => Err(Error::new(ErrorKind::Timeout, operation)),
+    }
+}

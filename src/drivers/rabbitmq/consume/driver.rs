@@ -1,0 +1,353 @@
+//! Fetches and settles the messages of one queue.
+
+mod check;
+mod consumers;
+mod copies;
+mod crashes;
+mod dead_letters;
+mod exclusive;
+mod keyed;
+mod prefetch;
+mod rejecting;
+mod release;
+mod settle;
+mod state;
+mod watchdog;
+
+use std::borrow::Cow;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use self::check::Setup;
+use self::copies::Copies;
+use self::crashes::CrashCounter;
+use self::state::State;
+use super::failing_marker::FailingMarker;
+use super::ownership::Tenure;
+use super::prefetch::{Planner, Situation};
+use super::subscription::{Slot, Subscription, Token};
+use super::topic::Topic;
+use crate::broker::topology::{QueueSpec, subscriber_stem};
+use crate::clock::{Clock, SystemClock};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::errors::is_outage;
+use crate::drivers::rabbitmq::inspect::profile::Profile;
+use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
+use crate::drivers::rabbitmq::rules::{retry_marker, unanswered};
+use crate::engine::{Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{Capabilities, Destination, SourceOptions};
+
+pub(in crate::drivers::rabbitmq) use self::keyed::Keys;
+
+/// The consumers that may use a queue.
+pub(in crate::drivers::rabbitmq) enum Access {
+    /// All consumers share the messages.
+    Shared,
+    /// Only this source can consume the queue. It is deleted when the connection ends.
+    Claimed,
+    /// Like `Claimed`, and the queue gets a copy of each message to this topic.
+    Subscribed(Topic),
+    /// Like `Claimed`, with the settings from a topology.
+    Declared(QueueSpec),
+}
+
+/// Fetches and settles the messages of one queue.
+pub(in crate::drivers::rabbitmq) struct RabbitDriver {
+    client: Arc<Client>,
+    queue: String,
+    access: Access,
+    options: SourceOptions,
+    keys: Keys,
+    copies: Copies,
+    failing: FailingMarker,
+    /// `None` for an exclusive queue, which no other process continues.
+    retry_marker: Option<String>,
+    crashes: CrashCounter,
+    state: Mutex<State>,
+    slot: Arc<Mutex<Slot>>,
+    /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
+    changing: Arc<tokio::sync::Mutex<()>>,
+    order_warning: Once,
+    log_warning: Once,
+    exchange_warning: Once,
+}
+
+impl RabbitDriver {
+    pub(in crate::drivers::rabbitmq) fn new(
+        client: Arc<Client>,
+        queue: String,
+        access: Access,
+        options: SourceOptions,
+        profile: Profile,
+        keys: Keys,
+    ) -> Result<Self> {
+        let is_claiming = matches!(access, Access::Claimed);
+        let name = match &access {
+            Access::Subscribed(topic) => &subscriber_stem(&topic.name),
+            Access::Declared(spec) => &spec.stem,
+            Access::Shared | Access::Claimed => &queue,
+        };
+        let mut registrations = vec![client.restorer.register(&queue)?];
+        if let Some(chosen) = options.dead_letter_queue.as_ref().filter(|chosen| **chosen != queue) {
+            registrations.push(client.restorer.register(chosen)?);
+        }
+        let setup = Setup::new(client.plan_dead_letters(&queue, name, &options, Some(&profile)), profile);
+        Ok(Self {
+            keys: keys.of_queue(&client, &queue),
+            client,
+            state: Mutex::new(State::new(setup, registrations, is_claiming)),
+            options,
+            copies: Copies::default(),
+            failing: FailingMarker::default(),
+            retry_marker: retry_marker::name(&queue).filter(|_| matches!(access, Access::Shared)),
+            crashes: CrashCounter::default(),
+            queue,
+            access,
+            slot: Arc::new(Mutex::new(Slot::Empty(None))),
+            changing: Arc::default(),
+            order_warning: Once::new(),
+            log_warning: Once::new(),
+            exchange_warning: Once::new(),
+        })
+    }
+
+    fn setup(&self) -> Arc<Setup> {
+        Arc::clone(&self.state().setup)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Returns the current name of the queue.
+    fn queue(&self) -> Cow<'_, str> {
+        match self.state().renamed {
+            0 => Cow::Borrowed(&self.queue),
+            number => Cow::Owned(format!("{}.{number}", self.queue)),
+        }
+    }
+
+    /// Returns the slot, which is empty if its channel is closed.
+    fn lock(&self) -> MutexGuard<'_, Slot> {
+        let mut slot = self.slot.lock();
+        if slot.open().is_some_and(|open| !open.channel.status().connected()) {
+            slot.close();
+        }
+        slot
+    }
+
+    /// Runs `work` on the channel of a delivery. Returns `Stale` if the delivery is settled, or its channel is closed, or
+    /// the broker has ended the consumer.
+    fn with<T>(&self, token: &Token, work: impl FnOnce(&mut Subscription) -> T) -> Result<T> {
+        let mut slot = self.lock();
+        if let Some(open) = slot.open()
+            && open.has(token)
+            && !open.has_ended()
+        {
+            return Ok(work(open));
+        }
+        Err(Error::new(ErrorKind::Stale, "settle"))
+    }
+
+    /// Runs `work` on the subscription. Returns `Disconnected` if its channel is closed.
+    fn on_open<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Result<T> {
+        self.lock().open().map(work).ok_or_else(|| Error::new(ErrorKind::Disconnected, "receive"))
+    }
+
+    /// Asks the planner. Returns `Disconnected` if the channel is closed.
+    fn plan<T>(&self, ask: impl FnOnce(&mut Planner, Situation<'_>) -> T) -> Result<T> {
+        let setup = self.setup();
+        self.on_open(|open| open.plan(&setup.profile, ask))
+    }
+
+    fn take_pushed(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
+        let mut slot = self.lock();
+        let Some(open) = slot.open() else {
+            return Err(Error::new(ErrorKind::Disconnected, "receive"));
+        };
+        if let Some(error) = open.collect().cloned() {
+            // Closes the channel. The broker may have requeued its deliveries already.
+            slot.close();
+            self.state().may_lack_bindings = true;
+            return Err(error.with_context("queue", &self.queue));
+        }
+        if open.planner.tenure() == Tenure::AnchoredOrFixed {
+            return Ok(Vec::new()); // the next call of `adapt` needs the first message
+        }
+        if open.is_silent && open.pushed.is_empty() {
+            return Err(unanswered("receive", &self.queue));
+        }
+        if open.reading.minds_late_returns && open.late_returns.is_found() {
+            return Err(out_of_order(&self.client.virtual_host(), &self.queue));
+        }
+        if open.reading.keeps_log {
+            self.warn_about_log_growth(open);
+        }
+        open.planner.note_fetch(SystemClock.now());
+        Ok(open.pushed.fetch(max, bytes))
+    }
+
+    fn warn_about_log_growth(&self, open: &mut Subscription) {
+        let Some(bytes) = open.log_growth.check(&open.acks) else { return };
+        self.log_warning.call_once(|| {
+            tracing::warn!(
+                target: LOG, queue = self.queue, megabytes = bytes / 1_000_000,
+                "the broker's disk is filling up, because a message waits in this process for its retry, and before \
+                 RabbitMQ 4.3, a quorum queue keeps all later messages on disk until that one is settled; fix or \
+                 dead-letter the message that blocks its key, and upgrade to RabbitMQ 4.3 to prevent this"
+            )
+        });
+    }
+
+    /// Waits until `is_done`, or until the subscription has ended.
+    async fn wait_until(&self, is_done: impl Fn(&Subscription) -> bool) {
+        poll_fn(|context| {
+            self.lock().open().map_or(Poll::Ready(()), |open| open.poll_until(context, &is_done))
+        })
+        .await;
+    }
+}
+
+impl Driver for RabbitDriver {
+    type Token = Token;
+
+    fn queue_name(&self) -> &str {
+        if let Access::Subscribed(topic) = &self.access { &topic.name } else { &self.queue }
+    }
+
+    fn dead_letter_destination(&self, letter: &Message) -> Destination {
+        self.setup().dead_letters.destination(letter)
+    }
+
+    fn facts(&self) -> SourceFacts {
+        let is_subscriber = matches!(self.access, Access::Subscribed(_));
+        let setup = self.setup();
+        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
+        let facts = SourceFacts {
+            is_subscriber,
+            has_single_consumer: setup.profile.may_be_single() && !can_requeue(),
+            keys: self.keys.facts(),
+            retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
+            retry_limits: self.retry_limits(&setup.profile),
+            ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
+        };
+        SourceFacts {
+            // Each stop would delay all prefetched messages.
+            prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
+            // No other program can replace the queue of a subscriber, and it does not consume without its binding.
+            looks: !is_subscriber,
+            lost_connections: self.client.consuming.lost_connections(),
+            is_outage_logged: self.client.consuming.has_just_warned(),
+            sorted: self.sorted_queue(&setup.profile),
+            ..facts
+        }
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        self.check(request).await
+    }
+
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Token)>> {
+        let mut fetched = self.take_pushed(request)?;
+        self.mark_returned_letters(&mut fetched);
+        self.warn_about_priorities(&fetched);
+        self.warn_about_hidden_keys(&fetched);
+        self.count_crashes(fetched).await
+    }
+
+    async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
+        let Some(marker) = &self.retry_marker else { return Ok(Vec::new()) };
+        self.client.read_retry_marker(marker).await
+    }
+
+    async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
+        let Some(marker) = &self.retry_marker else { return Ok(()) };
+        self.client.edit_retry_marker(marker, edit).await
+    }
+
+    fn name_consumer(&self, name: &str) {
+        self.state().handler_name = Some(name.to_owned());
+    }
+
+    fn watch_crashes(&self) {
+        self.crashes.is_wanted.store(true, Ordering::Relaxed);
+    }
+
+    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        Ok(self.settle_batch(batch).await)
+    }
+
+    async fn wait(&self) {
+        self.wait_until(|open| !open.pushed.is_empty()).await;
+    }
+
+    fn is_lost(&self, token: &Token) -> bool {
+        self.with(token, |_| ()).is_err()
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.lock().has_timed_out()
+    }
+
+    fn claims_warning(&self, error: &Error) -> bool {
+        !is_outage(error) || !self.client.has_logged_outage.swap(true, Ordering::Relaxed)
+    }
+
+    fn set_in_use(&self, token: &Token, in_use: bool) -> bool {
+        self.with(token, |open| open.acks.set_in_use(token.tag, in_use)).is_ok()
+    }
+
+    async fn prefetch(&self, demand: Credit) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
+        if self.lock().open().is_some_and(Subscription::has_ended) {
+            self.lock().close();
+            self.state().may_lack_bindings = true;
+        }
+        let changed = self.adapt(demand).await;
+        if self.state().is_closed {
+            return self.end().await; // the engine did not wait for this call
+        }
+        if changed.is_err() {
+            // Closes the channel, so that the broker requeues the messages that it has pushed.
+            self.lock().close();
+        }
+        changed
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        if self.lock().open().is_some_and(|open| !open.planner.is_consuming()) {
+            self.requeue_pushed(0).await?;
+        }
+        let round_trip = self.lock().open().map(|open| {
+            open.send_acks();
+            open.round_trip("release")
+        });
+        let Some(round_trip) = round_trip else { return Ok(()) };
+        round_trip.await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.state().is_closed = true;
+        self.state().registrations.clear();
+        if !matches!(self.access, Access::Shared) {
+            self.client.restorer.release(&self.queue);
+        }
+        self.set_vigil(None); // it may hold the lock while it waits for a silent node
+        let end = async {
+            let _guard = self.changing.lock().await;
+            self.end().await
+        };
+        tokio::join!(end, Box::pin(self.end_crash_counting())).0
+    }
+}

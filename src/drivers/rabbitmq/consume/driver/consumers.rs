@@ -1,0 +1,316 @@
+//! Opens and closes the channel of a source, and starts and ends its consumers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lapin::Consumer;
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::watchdog::Vigil;
+use super::{Access, RabbitDriver};
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::count_until;
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::errors::classify;
+use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
+use crate::drivers::rabbitmq::consume::consumer_tag::consumer_tag;
+use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::subscription::{Reading, Slot, Subscription};
+use crate::drivers::rabbitmq::inspect::profile::Kind;
+use crate::drivers::rabbitmq::message::table;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::Destination;
+
+/// The time for which a queue can have messages, and not use the credit of its consumer.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(5);
+
+impl RabbitDriver {
+    /// Opens a channel without consumers.
+    pub(super) async fn open(&self, tenure: Tenure) -> Result<()> {
+        if let Access::Subscribed(topic) = &self.access {
+            Box::pin(topic.prepare(&self.client)).await.map_err(|error| self.explain(error))?;
+        }
+        let setup = self.setup();
+        let reading = Reading {
+            safe_requeues: if self.counts_crashes() {
+                setup.profile.safe_requeues().min(Message::SUSPICIOUS)
+            } else {
+                setup.profile.safe_requeues()
+            },
+            dead_letter_limit: setup.profile.dead_letter_limit(),
+            has_dead_letters: setup.dead_letters.queue == self.queue,
+            may_count_deliveries: setup.profile.is_other_product,
+            sees_arguments: setup.profile.declaration.is_some(),
+            cancels_late_consumers: setup.profile.cancels_late_consumers(),
+            keeps_log: setup.profile.keeps_log_behind_oldest(),
+            minds_late_returns: tenure == Tenure::Keyed && setup.profile.is_new_quorum_queue(),
+        };
+        let channel = self.client.consuming.channel().await?;
+        self.set_vigil(None);
+        self.state().needs_rebind = true;
+        let mut slot = self.lock();
+        let planner = slot.next_planner(tenure);
+        *slot = Slot::Open(Box::new(Subscription::new(
+            channel,
+            self.queue.clone(),
+            reading,
+            planner,
+            &self.slot,
+        )));
+        Ok(())
+    }
+
+    /// Begins to probe the queue, if the source can move to another node.
+    pub(super) fn start_vigil(&self) -> Result<()> {
+        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.planner.tenure()))?;
+        let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
+        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
+        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
+        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
+            self.set_vigil(Some(Vigil {
+                client: Arc::clone(&self.client),
+                queue: self.queue.clone(),
+                host,
+                other_hosts,
+                slot: Arc::downgrade(&self.slot),
+                changing: Arc::clone(&self.changing),
+            }));
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_vigil(&self, vigil: Option<Vigil>) {
+        let task = vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
+        self.state().vigil = task;
+    }
+
+    /// Starts a consumer to which the broker pushes up to `limit` unsettled messages. It replaces an anchor.
+    pub(super) async fn subscribe(&self, limit: usize) -> Result<()> {
+        if limit == 0 {
+            return Ok(()); // 0 would mean no limit
+        }
+        let tag = self.add_consumer(limit, 0).await?;
+        self.cancel_except(Some(&tag), limit).await
+    }
+
+    /// Stops the deliveries, except those to an anchor. Waits for the messages that are on their way.
+    pub(super) async fn unsubscribe(&self) -> Result<()> {
+        match self.on_open(|open| (open.planner.tenure(), open.is_anchored())) {
+            Ok((Tenure::Anchored, true)) | Err(_) => Ok(()),
+            Ok((Tenure::Anchored, false)) => {
+                let anchor = self.add_consumer(1, i32::MIN).await?;
+                self.cancel_except(Some(&anchor), 0).await
+            }
+            Ok(_) => self.cancel_except(None, 0).await,
+        }?;
+        self.lock().open().into_iter().for_each(Subscription::resume_acks);
+        Ok(())
+    }
+
+    /// Starts a consumer beside the others, and returns its tag. After an error, the caller must close the channel.
+    /// Otherwise, lapin could start the consumer later.
+    pub(super) async fn add_consumer(&self, limit: usize, priority: i32) -> Result<ShortString> {
+        let channel = self.on_open(|open| {
+            open.is_starting = true;
+            open.channel.clone()
+        })?;
+        let own_timeout = self.on_open(|open| open.planner.own_timeout())?;
+        let arguments = consumer_arguments(priority, own_timeout);
+        let operation = if self.state().is_claiming { "claim" } else { "receive" };
+        let start = SystemClock.now();
+        let tag = self.next_tag();
+        let consumer = match self.own_queue(&channel, operation).await {
+            Ok(()) => channel.answer(operation, self.consume(&channel, tag, limit, arguments)).await,
+            Err(error) => Err(error),
+        };
+        let consumer = consumer.map_err(|error| {
+            if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
+                // The name belongs to the lost connection for as long as a node of the cluster is down.
+                self.state().renamed += 1;
+            }
+            if error.kind() == ErrorKind::Timeout {
+                self.client.consuming.leave(&channel.host); // it may be cut off from its cluster
+            }
+            self.explain(error)
+        })?;
+        if self.state().note_consumer() {
+            self.client.restorer.rebind(&self.queue);
+        }
+        let tag = consumer.tag();
+        self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
+        self.rebind_way().await;
+        Ok(tag)
+    }
+
+    fn next_tag(&self) -> ShortString {
+        let mut state = self.state();
+        let number = state.count_consumer();
+        consumer_tag(self.options.consumer_tag.as_deref(), state.handler_name.as_deref(), number)
+    }
+
+    /// Completes an error of subscribing. A source that has opened tries again after each of them.
+    pub(super) fn explain(&self, mut error: Error) -> Error {
+        if error.kind() == ErrorKind::NotFound {
+            self.state().note_missing_queue();
+            error = self.client.restorer.refusal_of(&self.queue).unwrap_or(error);
+        }
+        let is_transient = error.is_transient() || !self.state().is_claiming;
+        let is_named = error.has_context("queue", &self.queue);
+        if is_named { error } else { error.with_context("queue", &self.queue) }.with_transient(is_transient)
+    }
+
+    async fn consume(
+        &self,
+        channel: &Channel,
+        tag: ShortString,
+        limit: usize,
+        arguments: FieldTable,
+    ) -> lapin::Result<Consumer> {
+        channel.basic_qos(limit as u16, BasicQosOptions::default()).await?;
+        // An exclusive queue still accepts other consumers of the same connection. A declared one may need an anchor.
+        let exclusive = matches!(self.access, Access::Claimed | Access::Subscribed(_));
+        let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
+        channel.basic_consume((&*self.queue()).into(), tag, options, arguments).await
+    }
+
+    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are on their way.
+    pub(super) async fn cancel_except(&self, stays: Option<&ShortString>, limit: usize) -> Result<()> {
+        let has_withheld_acks = stays.is_none() && Box::pin(self.await_dead_letters_in_flight()).await?;
+        let (tags, channel) = self.on_open(|open| {
+            open.send_acks();
+            (open.cancel(stays), open.channel.clone())
+        })?;
+        let cancelled = async {
+            for tag in tags {
+                channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
+            }
+            self.wait_until(|open| open.consumers() <= usize::from(stays.is_some())).await;
+            Ok(())
+        };
+        channel.answer("release", cancelled).await?;
+        self.on_open(|open| {
+            open.planner.note_limit(limit);
+            if has_withheld_acks {
+                open.resume_acks();
+            }
+        })
+    }
+
+    /// Withholds the acks of a dead-letter queue until no letter is on its way. Returns false for any other queue.
+    ///
+    /// The broker returns a delivery that crosses a cancel, and so drops a letter that has exceeded a delivery limit.
+    async fn await_dead_letters_in_flight(&self) -> Result<bool> {
+        let is_quorum = self.setup().profile.kind != Kind::Classic;
+        let channel = self.on_open(|open| {
+            let is_needed = is_quorum && open.reading.has_dead_letters;
+            open.acks.are_withheld |= is_needed;
+            is_needed.then(|| open.channel.clone())
+        })?;
+        let Some(channel) = channel else { return Ok(false) };
+        tokio::select! {
+            biased;
+            () = self.wait_until(|open| open.credit() == 0) => {}
+            // The queue has sent all that it had before this reply.
+            _ = count_until(&channel, &self.queue, ARRIVAL_LIMIT, |found| found.message_count() == 0) => {}
+        }
+        Ok(true)
+    }
+
+    /// Closes the channel, and deletes an exclusive queue.
+    pub(super) async fn end(&self) -> Result<()> {
+        self.set_vigil(None);
+        let exclusive = !matches!(self.access, Access::Shared);
+        if exclusive && self.lock().open().is_none() && self.client.consuming.current().is_some() {
+            let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
+        }
+        if self.setup().profile.kind != Kind::Classic {
+            // A failure or a silent broker also shows when the channel closes.
+            let _ = within(&SystemClock, SETTLING_TIME * 2, self.leave_quorum_queue()).await;
+        } else if self
+            .lock()
+            .open()
+            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.reading.safe_requeues))
+        {
+            let _ = within(&SystemClock, SETTLING_TIME * 2, self.requeue_suspects()).await;
+        }
+        let Some(mut subscription) = self.lock().take() else { return Ok(()) };
+        subscription.resume_acks();
+        let holds_messages = !subscription.has_ended();
+        if holds_messages {
+            // Closing the channel ends the consumers, which is no timeout.
+            subscription.cancel(None);
+        }
+        let channel = &subscription.channel;
+        if exclusive {
+            if self.declare_exclusive(channel, "close").await.is_err() {
+                return Ok(());
+            }
+            if matches!(self.access, Access::Claimed) {
+                Box::pin(self.release_claim()).await;
+            }
+            let _ = channel.queue_delete((&*self.queue()).into(), Default::default()).await;
+        }
+        // The reply comes after the broker has processed all earlier acks.
+        channel.run(channel.close(200, "".into())).await.map_err(|error| classify("close", &error))?;
+        if holds_messages {
+            // The broker follows the arguments of the queue, or a policy, which AMQP does not show.
+            let setup = self.setup();
+            let target =
+                setup.profile.declaration.as_ref().and_then(|found| found.dead_letter_target(&self.queue));
+            let destination = target.map_or(Destination::Unknown, Destination::from);
+            subscription.last_deliveries.log_unsettled(&self.queue, &destination, &subscription.acks);
+        }
+        Ok(())
+    }
+
+    /// Requeues the pushed messages of a classic queue, for which closing would count as a [crash](super::crashes).
+    async fn requeue_suspects(&self) -> Result<()> {
+        self.cancel_except(None, 0).await?;
+        self.requeue_pushed(0).await
+    }
+
+    /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
+    async fn leave_quorum_queue(&self) -> Result<()> {
+        let (channel, tenure) = self.on_open(|open| {
+            open.resume_acks();
+            (open.channel.clone(), open.planner.tenure())
+        })?;
+        if !self.plan(|planner, situation| planner.leaves_by_closing(situation))? {
+            self.cancel_except(None, 0).await?;
+            let messages = self.on_open(|open| {
+                open.planner.decide(Tenure::Free);
+                open.pushed.len()
+            })?;
+            if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
+                tracing::warn!(
+                    target: LOG, queue = self.queue, messages,
+                    "the next active consumer may receive messages out of order, because prefetched messages \
+                     were requeued at shutdown; to prevent this, lower `max_prefetch`"
+                );
+            }
+            self.requeue_pushed(0).await?;
+        } else if tenure == Tenure::Keyed {
+            self.warn_about_hidden_limit();
+        }
+        let limit = self.on_open(|open| {
+            // The next redrive or purge ends after the number of dead letters that the queue reports.
+            let must_arrive = open.burst.is_long() || open.reading.has_dead_letters;
+            open.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
+        })?;
+        if let Some(limit) = limit {
+            // The queue counts a cancelled consumer until all its messages are settled.
+            count_until(&channel, &self.queue, limit, |found| found.consumer_count() == 0).await;
+        }
+        Ok(())
+    }
+}
+
+fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
+    let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
+    let timeout = own_timeout.map(|millis| ("x-consumer-timeout", AMQPValue::LongLongInt(millis)));
+    table(priority.into_iter().chain(timeout))
+}

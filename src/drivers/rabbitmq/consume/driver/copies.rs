@@ -1,0 +1,197 @@
+//! Replaces a delivery with a copy, and creates the queue for it.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::{Access, RabbitDriver};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::connect::errors::{
+    alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission,
+};
+use crate::drivers::rabbitmq::consume::subscription::Token;
+use crate::drivers::rabbitmq::delay::wait_queues::Journey;
+use crate::drivers::rabbitmq::delay::{Group, Sender, Way, WayBuilder};
+use crate::drivers::rabbitmq::publish::publisher::Target;
+use crate::drivers::rabbitmq::restore::Via;
+use crate::drivers::rabbitmq::restore::lock::LastSeen;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+
+/// The time for which a refused command is not sent again.
+const REFUSAL_TIME: Duration = Duration::from_secs(20);
+
+/// The time after which a copy that is not confirmed looks for an alarm.
+const ALARM_POLL: Duration = Duration::from_millis(250);
+
+/// The state that the copies of a source share.
+#[derive(Default)]
+pub(super) struct Copies {
+    publishing_to_queues: Refusal,
+    publishing_to_exchange: Refusal,
+    publishing_on_way: Refusal,
+    creating_dead_letter_queue: Refusal,
+    dead_letter_queue: LastSeen,
+}
+
+/// The last refusal of a command, and the time until which it stands. Each refusal costs a channel.
+#[derive(Default)]
+struct Refusal(Mutex<Option<(Instant, Error)>>);
+
+impl Refusal {
+    async fn guard(&self, command: impl Future<Output = Result<()>>) -> Result<()> {
+        let last = || self.0.lock();
+        if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
+            return Err(error.clone());
+        }
+        let error = match command.await {
+            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => {
+                error.with_transient(false)
+            }
+            Err(error) if is_at_queue_limit(&error) => error,
+            done => return done.map_err(refuse_at_connection_limit),
+        };
+        *last() = Some((after(SystemClock.now(), REFUSAL_TIME), error.clone()));
+        Err(error)
+    }
+}
+
+/// The connection of the source works, so a retry can wait in the process. A requeue would skip its delay.
+fn refuse_at_connection_limit(error: Error) -> Error {
+    if is_at_connection_limit(&error) {
+        Error::new(ErrorKind::Refused, "settle").with_source(error)
+    } else {
+        error
+    }
+}
+
+impl RabbitDriver {
+    /// Replaces a delivery with a copy that joins the end of its queue after a delay.
+    pub(super) async fn return_copy(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
+        self.with(token, |_| ())?;
+        let queue = &*self.queue();
+        if delay.is_zero() && !Way::is_needed(queue, copy) {
+            self.publish_copy(Target::Queue(queue), copy).await?;
+            return self.ack_original(token);
+        }
+        let group = match self.is_temporary() {
+            // If a node is down, the wait queues of an earlier connection may be, too.
+            true => Group::Temporary(token.generation),
+            false => Group::for_message(copy, self.client.consuming.version()),
+        };
+        let way = Way::new(queue, delay, group);
+        let journey = Journey::new(&way, copy);
+        let publish = || self.publish_copy(journey.target(), &journey.message);
+        self.client.ways.send(&way, Sender::Source, self.client.commands(queue), publish).await?;
+        self.ack_original(token)
+    }
+
+    /// Returns true if the queue ends with its consumers, and its name may never be used again.
+    fn is_temporary(&self) -> bool {
+        match self.access {
+            Access::Subscribed(_) | Access::Declared(_) => true,
+            Access::Claimed => false,
+            Access::Shared => self.client.has_declared_temporary(&self.queue),
+        }
+    }
+
+    /// Lets waiting messages reach a queue that may have been replaced. A user who may not bind it gets the error at the
+    /// first retry.
+    pub(super) async fn rebind_way(&self) {
+        if !std::mem::take(&mut self.state().needs_rebind) {
+            return;
+        }
+        let commands = self.client.commands(&self.queue);
+        let bound = match self.access {
+            Access::Claimed => Box::pin(WayBuilder::claim(&self.queue, commands)).await,
+            // The tools read dead letters with few permissions.
+            Access::Shared if self.options.dead_letters_of(&self.queue) != self.queue => {
+                Box::pin(WayBuilder::rebind(&self.queue, commands)).await
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = bound {
+            self.state().needs_rebind = error.is_transient();
+            tracing::debug!(
+                target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
+                "cannot bind the queue for its delayed messages"
+            );
+        }
+    }
+
+    /// Deletes the exchange that [`rebind_way`](Self::rebind_way) has created for a claimed queue.
+    pub(super) async fn release_claim(&self) {
+        if let Err(error) = WayBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await {
+            tracing::debug!(
+                target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
+                "the exchange for delayed messages stays for the next owner"
+            );
+        }
+    }
+
+    /// Acks without a delay, because a crash before the ack duplicates the message.
+    pub(super) fn ack_original(&self, token: &Token) -> Result<()> {
+        self.with(token, |open| {
+            open.acks.ack(token.tag, SystemClock.now());
+            open.send_acks();
+        })
+    }
+
+    /// Publishes a dead letter to a queue. Creates a missing queue, unless it belongs to another program.
+    pub(super) async fn store(&self, queue: &str, copy: &Message) -> Result<()> {
+        if queue == self.queue() || self.setup().dead_letters.is_chosen {
+            return self.publish_copy(Target::Queue(queue), copy).await;
+        }
+        let Copies { dead_letter_queue, creating_dead_letter_queue, .. } = &self.copies;
+        let store = async || {
+            let check = creating_dead_letter_queue.guard(Box::pin(self.ensure_exists(queue)));
+            dead_letter_queue.check_if_due(check).await?;
+            self.publish_copy(Target::Queue(queue), copy).await
+        };
+        let start = SystemClock.now();
+        match store().await {
+            Err(error) if error.kind() == ErrorKind::Unroutable => {
+                dead_letter_queue.forget_before(start).await;
+                store().await
+            }
+            stored => stored,
+        }
+    }
+
+    pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
+        let refusal = match target {
+            Target::Queue(_) => &self.copies.publishing_to_queues,
+            Target::Through { .. } => &self.copies.publishing_on_way,
+            _ => &self.copies.publishing_to_exchange,
+        };
+        // The broker reports an alarm only after a publish, whose confirmation comes when the alarm has ended.
+        let blocked = async {
+            while !self.client.publisher.is_blocked() {
+                SystemClock.sleep(ALARM_POLL).await;
+            }
+        };
+        let published = tokio::select! {
+            biased;
+            () = blocked => Err(alarm("settle")),
+            published = refusal.guard(Box::pin(self.client.publisher.publish_copy(target, copy))) => published,
+        };
+        match target {
+            // All queues share one permission, so a standing refusal can come from another one.
+            Target::Queue(queue) => published.map_err(|error| error.replace_context("queue", queue)),
+            _ => published,
+        }
+    }
+
+    /// Waits for another replica that creates the dead-letter queue, or else creates a missing one.
+    async fn ensure_exists(&self, queue: &str) -> Result<()> {
+        let mut session = self.client.session("dead-letter");
+        session.lock(Via::Consuming, queue).await?;
+        let exists = self.client.may_exist("dead-letter", queue).await;
+        session.end().await;
+        if exists? {
+            return Ok(());
+        }
+        self.client.declare_dead_letter_queue(queue).await.map_err(|error| error.with_context("queue", queue))
+    }
+}

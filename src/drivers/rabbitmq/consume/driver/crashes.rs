@@ -1,0 +1,223 @@
+//! Counts crashes in a classic queue, which has only the flag `redelivered`.
+//!
+//! A copy with a higher count replaces a redelivered message, and joins the end of the queue. From 10 crashes on, a requeue
+//! is a copy, too, so that only a crash or a lost channel sets the flag. A source that has lost a channel counts nothing.
+//!
+//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a [`Marker`].
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use tokio::sync::Mutex;
+
+use super::{Access, RabbitDriver};
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::connect::errors::lacks_permission;
+use crate::drivers::rabbitmq::consume::crash_marker::{self, Marker};
+use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::subscription::Token;
+use crate::drivers::rabbitmq::inspect::profile::Kind;
+use crate::drivers::rabbitmq::rules::counted_for;
+use crate::drivers::rabbitmq::rules::risks::Hazard;
+use crate::error::{Chain, Error, Escaped, Result};
+use crate::message::Message;
+use crate::source::Risk;
+
+/// The time for which a source keeps the marker after its last redelivered message. Further ones may follow.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// The number of redelivered messages without a count that one source suspects: after a crash, and without a marker. A
+/// poison message behind them is nearer to the front after the next crash.
+const SUSPECTS_AFTER_CRASH: usize = 100;
+const SUSPECTS_WITHOUT_MARKER: usize = 8;
+
+#[derive(Default)]
+pub(super) struct CrashCounter {
+    /// True once a consumer or a stream reads the source. Tools leave messages as they are.
+    pub(super) is_wanted: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The generation of the first channel that has delivered a message.
+    first_channel: Option<u64>,
+    /// `None` until the marker is read.
+    suspects_left: Option<usize>,
+    marked: Option<Marked>,
+    /// True once a redelivered message has arrived.
+    has_seen_return: bool,
+}
+
+/// The marker, and the redelivered messages for which a source keeps it.
+struct Marked {
+    marker: Marker,
+    tokens: Vec<Token>,
+    needed_at: Instant,
+}
+
+impl RabbitDriver {
+    /// Returns the fetched messages without those that a copy has replaced.
+    pub(super) async fn count_crashes(
+        &self,
+        fetched: Vec<(Message, Token)>,
+    ) -> Result<Vec<(Message, Token)>> {
+        if !self.counts_crashes() {
+            return Ok(fetched);
+        }
+        let mut state = self.crashes.state.lock().await;
+        self.leave_unused_marker(&mut state).await;
+        let channel = fetched.first().map(|(_, token)| token.generation);
+        state.first_channel = state.first_channel.or(channel);
+        if channel != state.first_channel || !fetched.iter().any(|(_, token)| token.is_returned_by_other) {
+            return Ok(fetched);
+        }
+        // This future is large.
+        Box::pin(self.replace_suspects(fetched, &mut state)).await
+    }
+
+    pub(super) fn counts_crashes(&self) -> bool {
+        let setup = self.setup();
+        setup.profile.kind == Kind::Classic
+            && self.crashes.is_wanted.load(Relaxed)
+            && matches!(self.access, Access::Shared)
+            && setup.dead_letters.queue != self.queue
+    }
+
+    async fn replace_suspects(
+        &self,
+        fetched: Vec<(Message, Token)>,
+        state: &mut State,
+    ) -> Result<Vec<(Message, Token)>> {
+        let has_uncounted = fetched
+            .iter()
+            .any(|(message, token)| token.is_returned_by_other && message.unsettled_deliveries() == 0);
+        if has_uncounted && state.suspects_left.is_none() {
+            self.take_marker(state).await;
+        }
+        let (tenure, is_ordered) =
+            self.on_open(|open| (open.planner.tenure(), open.planner.keeps_order()))?;
+        let count = fetched.len();
+        let mut steps = Vec::with_capacity(count);
+        for (mut message, token) in fetched {
+            let is_suspect = token.is_returned_by_other && state.suspects(&message, &token, tenure);
+            steps.push(async move {
+                if is_suspect && !is_ordered && self.replace_suspect(&message, &token).await {
+                    return None;
+                }
+                message.crash_facts_mut().is_uncounted = is_suspect;
+                Some((message, token))
+            });
+        }
+        let kept = Vec::from_iter(join_all(steps).await.into_iter().flatten());
+        if kept.len() < count {
+            self.await_acks().await?;
+        }
+        Ok(kept)
+    }
+
+    /// Returns false if the message stays as it is.
+    async fn replace_suspect(&self, message: &Message, token: &Token) -> bool {
+        let crashes = message.unsettled_deliveries().saturating_add(1);
+        let copy =
+            counted_for(&message.clone().with_unsettled_deliveries(crashes), &self.queue).with_id_origin();
+        let replaced = self.return_copy(token, &copy, Duration::ZERO).await;
+        let id = message.id();
+        match &replaced {
+            Ok(()) => tracing::info!(
+                target: LOG, queue = self.queue, id, crashes,
+                "a redelivered message may have been in flight during a crash; republished it at the back \
+                 of the queue, because a classic queue cannot count its crashes otherwise"
+            ),
+            // The consumer warns about the message.
+            Err(error) => tracing::debug!(
+                target: LOG, queue = self.queue, id, error = %Escaped(Chain(error)), "could not count a crash"
+            ),
+        }
+        replaced.is_ok()
+    }
+
+    /// Waits until the broker has the acks of the originals. Otherwise, the next crash would double them.
+    async fn await_acks(&self) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        let answered = self.on_open(|open| open.round_trip("receive"))?.await;
+        // Closing the channel returns the other messages of this fetch.
+        answered.inspect_err(|_| self.lock().close())
+    }
+
+    async fn take_marker(&self, state: &mut State) {
+        match Marker::take(&self.client, &self.queue).await {
+            Ok(marker) => {
+                state.suspects_left = Some(if marker.was_abandoned { SUSPECTS_AFTER_CRASH } else { 0 });
+                state.marked = Some(Marked { marker, tokens: Vec::new(), needed_at: SystemClock.now() });
+            }
+            Err(error) => {
+                state.suspects_left = Some(SUSPECTS_WITHOUT_MARKER);
+                self.warn_about_marker(&error);
+            }
+        }
+    }
+
+    fn warn_about_marker(&self, error: &Error) {
+        let marker = Marker::name(&self.queue);
+        let harm = format!(
+            "up to {SUSPECTS_WITHOUT_MARKER} redelivered messages may be delayed or reordered, because windlass \
+             failed to set up {marker:?}, the queue that it uses for crash detection"
+        );
+        if lacks_permission(error) {
+            let fix = "grant the user the configure and read permissions on `*.wait.redelivered`".into();
+            let hazard = Hazard { risk: Risk::NoCrashMarker, harm, fix };
+            self.client.risks.report(&self.queue, [hazard], &self.options.accepted_risks);
+        } else {
+            tracing::warn!(target: LOG, queue = self.queue, error = %Escaped(Chain(error)), "{}", Escaped(&harm));
+        }
+    }
+
+    async fn leave_unused_marker(&self, state: &mut State) {
+        let Some(marked) = &mut state.marked else { return };
+        let now = SystemClock.now();
+        if !marked.tokens.is_empty() {
+            marked.needed_at = now;
+            marked.tokens.retain(|token| self.with(token, |_| ()).is_ok());
+        } else if after(marked.needed_at, LINGER) <= now {
+            Box::pin(state.leave_marker()).await;
+        }
+    }
+
+    /// Shows the next process that this one has not crashed.
+    pub(super) async fn end_crash_counting(&self) {
+        if let Some(mut state) = within(&SystemClock, crash_marker::LIMIT, self.crashes.state.lock()).await {
+            state.leave_marker().await;
+        }
+    }
+}
+
+impl State {
+    async fn leave_marker(&mut self) {
+        if let Some(Marked { marker, .. }) = self.marked.take() {
+            self.suspects_left = None;
+            marker.leave().await;
+        }
+    }
+
+    /// Notes a redelivered message. Returns true if a crash counts against it.
+    fn suspects(&mut self, message: &Message, token: &Token, tenure: Tenure) -> bool {
+        let is_first = !std::mem::replace(&mut self.has_seen_return, true);
+        if let Some(marked) = &mut self.marked {
+            marked.tokens.push(Token { kept: None, ..token.clone() });
+        }
+        match (message.unsettled_deliveries(), &mut self.suspects_left) {
+            (0, Some(left @ 1..)) => {
+                *left -= 1;
+                true
+            }
+            (0, _) => false,
+            (..Message::SUSPICIOUS, _) => true,
+            // An anchor holds a later message while a suspect runs alone.
+            _ => tenure == Tenure::Free || is_first,
+        }
+    }
+}

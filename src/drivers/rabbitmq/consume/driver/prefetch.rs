@@ -1,0 +1,223 @@
+//! Carries out the steps of the [`Planner`](crate::drivers::rabbitmq::consume::prefetch::Planner), which adapt the number of messages that the
+//! broker may push.
+//!
+//! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lapin::options::BasicGetOptions;
+
+use super::RabbitDriver;
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq::client::count;
+use crate::drivers::rabbitmq::consume::ownership::{Tenure, successor_priority};
+use crate::drivers::rabbitmq::consume::prefetch::{Reason, Replacement, Step};
+use crate::drivers::rabbitmq::consume::subscription::Subscription;
+use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::engine::{Action, Credit, Driver, SortedQueue};
+use crate::error::{ErrorKind, Result};
+
+/// A queue that pushes nothing for this time, although it may, is taken to be empty.
+const QUIET: Duration = Duration::from_millis(250);
+
+impl RabbitDriver {
+    pub(super) async fn adapt(&self, demand: Credit) -> Result<()> {
+        if demand.count > 0 && self.lock().open().is_none() {
+            Box::pin(self.start(demand)).await?;
+        }
+        while let Some(step) = self.next_step(demand) {
+            match step {
+                Step::Stay => break,
+                Step::Stop => return self.stop_deliveries(demand.limits).await,
+                Step::Replace(replacement) => return self.replace_consumer(replacement).await,
+                Step::Probe(limit) => return self.probe(limit).await,
+                Step::TestClassicQueue => self.test_classic_queue(demand).await?,
+                Step::HandOver(reason) => self.try_to_hand_over(reason).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` unless the queue sorts, and the source may probe it and reorder its messages.
+    pub(super) fn sorted_queue(&self, profile: &Profile) -> Option<SortedQueue> {
+        let scale = profile.levels()?.scale().filter(|_| !profile.delays_requeues())?;
+        let mut slot = self.lock();
+        let open = slot.open()?;
+        // The commands for dead letters rely on the order of the broker.
+        let is_free = open.planner.tenure() == Tenure::Free && !open.reading.has_dead_letters;
+        (is_free && !open.pushed.has_overflow()).then(|| SortedQueue { scale, pushed: open.pushed.len() })
+    }
+
+    /// Returns `None` if the channel is closed.
+    fn next_step(&self, demand: Credit) -> Option<Step> {
+        let setup = self.setup();
+        self.lock().open().map(|open| {
+            let (step, limits) =
+                open.plan(&setup.profile, |planner, situation| planner.next(demand, situation));
+            open.pushed.set_limit(limits);
+            step
+        })
+    }
+
+    fn first_fixed_limit(&self, demand: Credit) -> Result<usize> {
+        self.plan(|planner, situation| planner.first_fixed_limit(demand, situation))
+    }
+
+    /// Opens a channel, and starts its first consumer unless a replacement does that.
+    async fn start(&self, demand: Credit) -> Result<()> {
+        self.client.restorer.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
+        self.inspect_if_outdated().await?;
+        let tenure = match Tenure::of(&self.setup().profile, demand.limits.ordered) {
+            Tenure::Fixed => self.fixed_tenure(),
+            other => other,
+        };
+        self.open(tenure).await?;
+        self.client.has_logged_outage.store(false, Ordering::Relaxed);
+        match tenure {
+            Tenure::Free | Tenure::Anchored => {}
+            Tenure::Fixed | Tenure::Keyed => self.subscribe(self.first_fixed_limit(demand)?).await?,
+            Tenure::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
+            Tenure::FreeOrFixed => self.test_quorum_queue(demand).await?,
+        }
+        self.start_vigil()
+    }
+
+    /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.
+    async fn test_quorum_queue(&self, demand: Credit) -> Result<()> {
+        let channel = self.on_open(|open| open.channel.clone())?;
+        let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
+        match channel.answer("receive", got).await {
+            Ok(got) => {
+                self.warn_about_shared_queue();
+                let setup = self.setup();
+                let must_return = self.on_open(|open| {
+                    open.planner.decide(Tenure::Free);
+                    open.planner.follow(demand.limits, &setup.profile);
+                    got.into_iter().for_each(|got| open.accept(got.delivery, 0));
+                    // Only a consumer can turn the timeout off. But a requeue can break an order: it puts the message behind
+                    // other returned ones, and a `delayed-retry-type` delays it.
+                    open.planner.turns_timeout_off() && !demand.limits.ordered
+                })?;
+                if must_return { self.requeue_pushed(0).await } else { Ok(()) }
+            }
+            Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
+                self.keys.note_hidden_single_consumer(demand.limits.ordered);
+                self.open(self.fixed_tenure()).await?;
+                self.subscribe(self.first_fixed_limit(demand)?).await
+            }
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Offers the first message to a second consumer with a higher priority. A classic queue with a single active
+    /// consumer passes it to the first one again. If it does not return, the next message decides.
+    async fn test_classic_queue(&self, demand: Credit) -> Result<()> {
+        let first = self.on_open(|open| open.oldest_tag())?;
+        self.add_consumer(1, i32::MAX - 1).await?;
+        self.requeue_pushed(0).await?;
+        within(&SystemClock, QUIET * 8, self.wait_until(|open| !open.pushed.is_empty())).await;
+        match self.on_open(|open| (open.newest_has_delivered(), open.pushed.is_empty()))? {
+            (true, _) => {
+                self.on_open(|open| open.planner.decide(Tenure::Anchored))?;
+                self.unsubscribe().await?;
+                self.requeue_pushed(0).await // the first message may have been overtaken
+            }
+            (false, true) => self.cancel_except(first.as_ref(), 0).await,
+            (false, false) => {
+                self.on_open(|open| open.planner.decide(Tenure::Fixed))?;
+                let limit = self.first_fixed_limit(demand)?;
+                if !self.setup().profile.is_other_product {
+                    return self.hand_over(limit).await;
+                }
+                // LavinMQ would pass the queue to another process. But it applies a new prefetch to the first consumer.
+                self.cancel_except(first.as_ref(), limit).await?;
+                self.on_open(|open| open.round_trip("receive"))?.await
+            }
+        }
+    }
+
+    async fn replace_consumer(&self, replacement: Replacement) -> Result<()> {
+        let setup = self.setup();
+        self.use_up_credit(|open| open.planner.minds_crossing(&setup.profile)).await;
+        self.unsubscribe().await?;
+        self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
+        let limit =
+            self.on_open(|open| open.planner.next_limit(replacement, &open.acks, SystemClock.now()))?;
+        self.subscribe(limit).await
+    }
+
+    /// Lets the broker push `limit` further messages. Only a new consumer can get those while older ones are unsettled.
+    async fn probe(&self, limit: usize) -> Result<()> {
+        // An ack would make a message cross the cancel, and the queue would put that before the urgent ones.
+        self.on_open(|open| open.acks.are_withheld = true)?;
+        self.unsubscribe().await?;
+        self.subscribe(limit).await
+    }
+
+    /// Withholds acks, and hands over if the broker then uses up the credit.
+    async fn try_to_hand_over(&self, reason: Reason) -> Result<()> {
+        self.on_open(|open| open.acks.are_withheld = true)?;
+        within(&SystemClock, QUIET, self.wait_until(|open| open.credit() == 0)).await;
+        if let Some(limit) = self.plan(|planner, situation| planner.successor(reason, situation))? {
+            self.hand_over(limit).await?;
+        }
+        self.on_open(Subscription::resume_acks)
+    }
+
+    /// Makes a new consumer with this prefetch the active one.
+    async fn hand_over(&self, limit: usize) -> Result<()> {
+        let setup = self.setup();
+        let successor = self.add_consumer(limit, successor_priority(&setup.profile)).await?;
+        self.cancel_except(Some(&successor), limit).await?;
+        if setup.profile.kind == Kind::Classic {
+            // The queue delivers nothing to the successor until the next event, such as a new consumer.
+            self.add_consumer(1, i32::MIN).await?;
+            self.cancel_except(Some(&successor), limit).await?;
+        }
+        Ok(())
+    }
+
+    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
+    pub(super) async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
+        let end = after(SystemClock.now(), QUIET * 8);
+        while let Some(credit @ 1..) = self.withhold_acks_if(&is_needed)
+            && SystemClock.now() < end
+        {
+            if within(&SystemClock, QUIET, self.wait_until(|open| open.credit() != credit)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the credit, if it withholds the acks.
+    fn withhold_acks_if(&self, is_needed: impl Fn(&Subscription) -> bool) -> Option<usize> {
+        let mut slot = self.lock();
+        let open = slot.open().filter(|open| is_needed(open))?;
+        open.acks.are_withheld = true;
+        Some(open.credit())
+    }
+
+    /// Requeues the messages that were pushed but not fetched, except the first `keep` within the limit in bytes.
+    pub(super) async fn requeue_pushed(&self, keep: usize) -> Result<()> {
+        let anchored = self.lock().open().and_then(|open| {
+            let is_needed = open.is_anchored() && open.planner.keeps_order() && keep == 0;
+            is_needed.then(|| open.channel.clone())
+        });
+        self.requeue_beyond(keep).await?;
+        let Some(channel) = anchored else { return Ok(()) };
+        // A later message can be on its way to the anchor. It has arrived after a reply of the queue and one of the channel.
+        channel.answer("release", count(&channel, &self.queue)).await?;
+        self.on_open(|open| open.round_trip("release"))?.await?;
+        self.requeue_beyond(0).await
+    }
+
+    async fn requeue_beyond(&self, keep: usize) -> Result<()> {
+        let surplus = self.lock().open().map(|open| {
+            open.collect();
+            open.pushed.truncate(keep)
+        });
+        let requeued: Vec<_> = surplus.into_iter().flatten().map(|token| (token, Action::Requeue)).collect();
+        self.settle(&requeued).await.map(drop)
+    }
+}

@@ -1,0 +1,162 @@
+//! Settles deliveries: with an ack, a requeue, or a copy and an ack.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::{Access, RabbitDriver};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::count_until;
+use crate::drivers::rabbitmq::consume::requeues::{LONGEST_REQUEUE, Round};
+use crate::drivers::rabbitmq::consume::subscription::{Subscription, Token};
+use crate::drivers::rabbitmq::inspect::profile::is_requeued_as_copy;
+use crate::drivers::rabbitmq::rules::counted_for;
+use crate::engine::{Action, Driver, log};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{Cause, DeadLetter, Destination};
+
+impl RabbitDriver {
+    pub(super) async fn settle_batch(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
+        if matches!(self.access, Access::Shared) && self.failing.is_due(batch, SystemClock.now()) {
+            Box::pin(self.failing.declare(&self.client, &self.queue)).await;
+        }
+        if batch.iter().all(|(_, action)| matches!(action, Action::Remove)) {
+            return self.ack(batch.iter().map(|(token, _)| token));
+        }
+        let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
+        let keeps_order =
+            self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
+        if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
+    }
+
+    /// Records acks. They are sent a moment later, with others.
+    fn ack<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Vec<Result<()>> {
+        let mut slot = self.lock();
+        let has_ended = slot.open().is_some_and(Subscription::has_ended);
+        let now = SystemClock.now();
+        let results = tokens.map(|token| match slot.open() {
+            Some(open) if open.has(token) && !has_ended => {
+                open.acks.ack(token.tag, now);
+                Ok(())
+            }
+            _ => Err(Error::new(ErrorKind::Stale, "settle")),
+        });
+        let results: Vec<_> = results.collect();
+        if let Some(open) = slot.open() {
+            open.planner.note_acks(results.iter().flatten().count(), now);
+            open.send_acks_soon();
+        }
+        results
+    }
+
+    async fn settle_all(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
+        join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await
+    }
+
+    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round waits until the
+    /// queue has grown by the last one.
+    async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
+        let round = self.setup().profile.requeue_round();
+        let end = after(SystemClock.now(), LONGEST_REQUEUE);
+        let mut results = Vec::new();
+        let mut length = self.grown_by(0, 0).await;
+        while let Some(before) = length.filter(|_| !batch.is_empty() && SystemClock.now() < end) {
+            let part;
+            (part, batch) = batch.split_at(round.length(batch.iter().map(|(token, _)| token.consumer)));
+            results.extend(self.settle_all(part).await);
+            let requeued = part.iter().filter(|(_, action)| matches!(action, Action::Requeue)).count();
+            length = self.grown_by(before, requeued).await;
+        }
+        let rest = self.settle_all(batch).await;
+        // On a closed channel, nothing was requeued, and the errors name the cause.
+        if round != Round::Unlimited && rest.iter().any(Result::is_ok) {
+            tracing::warn!(
+                target: LOG, queue = self.queue, messages = batch.len(),
+                "requeued messages may be redelivered out of order, because the broker is slow or another \
+                 consumer is receiving them; use a single consumer with a lower `max_prefetch`"
+            );
+        }
+        results.extend(rest);
+        results
+    }
+
+    /// Waits until the queue has `added` more messages than `before`, and returns its length.
+    ///
+    /// Gives up soon, because other consumers may take the messages, and on a closed channel, which the settlements report.
+    async fn grown_by(&self, before: usize, added: usize) -> Option<usize> {
+        let channel = self.lock().open()?.channel.clone();
+        let limit = LONGEST_REQUEUE.min(Duration::from_millis(1_000 + added as u64));
+        let has_grown = |found: &lapin::Queue| found.message_count() as usize >= before + added;
+        Some(count_until(&channel, &self.queue(), limit, has_grown).await?.message_count() as usize)
+    }
+
+    async fn settle_one(&self, token: &Token, action: &Action) -> Result<()> {
+        match action {
+            Action::Remove => self.ack([token].into_iter()).remove(0),
+            Action::Extend => self.with(token, |_| ()),
+            Action::Requeue => self.requeue(token).await,
+            Action::Retry { message, delay } => self.retry(token, message, *delay).await,
+            Action::DeadLetter(message) => self.dead_letter(token, message.clone()).await,
+        }
+    }
+
+    async fn requeue(&self, token: &Token) -> Result<()> {
+        if let Some(message) = &token.kept {
+            let (reading, tenure) = self.with(token, |open| (open.reading, open.planner.tenure()))?;
+            if tenure.is_fixed() {
+                return self.with(token, |open| open.restore(message, token));
+            }
+            // A copy would erase the sign of a crash that is not counted yet.
+            let keeps_flag = token.is_returned_by_other && self.counts_crashes();
+            if is_requeued_as_copy(message, reading.safe_requeues) && !keeps_flag {
+                let copy = counted_for(message, &self.queue).with_id_origin();
+                match self.return_copy(token, &copy, Duration::ZERO).await {
+                    Ok(()) => return Ok(()),
+                    Err(_) if self.setup().profile.is_unlimited() => {}
+                    Err(_) => return self.with(token, |open| open.restore(message, token)),
+                }
+            }
+        }
+        if self.with(token, |open| open.planner.keeps_order())? && self.setup().profile.requeues_at_end() {
+            self.order_warning.call_once(|| {
+                tracing::warn!(
+                    target: LOG, queue = self.queue,
+                    "requeued messages may be redelivered out of order, because this RabbitMQ version moves \
+                     them to the back of the queue; to prevent this, set a high `delivery-limit` in the \
+                     queue's policy"
+                )
+            });
+        }
+        self.with(token, |open| {
+            open.own_returns += usize::from(!token.is_returned_by_other);
+            open.has_own_returns_back = false;
+            open.requeue(token.tag)
+        })
+    }
+
+    async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
+        let copy = copy.clone().with_unsettled_deliveries(0);
+        match self.return_copy(token, &counted_for(&copy, &self.queue), delay).await {
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                let cause = Cause::new("not_retryable").with_detail(Chain(&error).to_string());
+                let (attempts, at) = (copy.attempt().saturating_sub(1), SystemClock.wall());
+                let letter = DeadLetter { cause, attempts, queue: self.queue_name().to_owned(), at };
+                let destination = if self.options.discard_dead_letters {
+                    self.ack_original(token)?;
+                    Destination::Discarded
+                } else {
+                    self.dead_letter(token, letter.write_to(&copy)).await?;
+                    self.setup().dead_letters.destination(&copy)
+                };
+                log::dead_lettered(self.queue_name(), &destination, copy.id(), attempts, &letter.cause);
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                self.with(token, |open| open.acks.hold(token.tag)).and(Err(error))
+            }
+            replaced => replaced,
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
+//!
+//! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
+use crate::drivers::rabbitmq::inspect::probes::{Answer, Probe};
+use crate::error::Escaped;
+use crate::network::url::Address;
+
+/// The time without a delivery after which the queue is probed.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+const TICK: Duration = Duration::from_secs(1);
+
+pub(super) struct Vigil {
+    pub(super) client: Arc<Client>,
+    pub(super) queue: String,
+    /// The node of the source.
+    pub(super) host: Arc<Address>,
+    pub(super) other_hosts: Vec<Address>,
+    pub(super) slot: Weak<Mutex<Slot>>,
+    /// The lock of the driver for changes of its consumer.
+    pub(super) changing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Vigil {
+    /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
+    pub(super) async fn keep(self) {
+        let (mut own, mut is_silent) = (self.probe(&self.host), false);
+        loop {
+            // A source may stop its consumer after an error, so only an answer ends the silence.
+            let before = if is_silent { self.waiting() } else { self.until_idle().await };
+            is_silent = false;
+            if self.keeping_order(own.ask()).await == Answer::Silent {
+                let others = self.other_hosts.iter().map(async |host| self.probe(host).ask().await);
+                let works_elsewhere = self.keeping_order(join_all(others)).await.contains(&Answer::Works);
+                // An election may have ended meanwhile.
+                is_silent = self.keeping_order(own.ask()).await != Answer::Works && self.waiting() == before;
+                if is_silent && works_elsewhere {
+                    return self.leave();
+                }
+            }
+            self.with(|open| open.is_silent = is_silent);
+            if is_silent {
+                SystemClock.sleep(TICK).await;
+            }
+        }
+    }
+
+    /// Runs probes. An ordered source gets no new credit meanwhile, by an ack or by another consumer.
+    ///
+    /// A burst can use up the credit just before a probe arrives. The probe then holds the next message for a round
+    /// trip, and later ones would overtake it.
+    async fn keeping_order<T>(&self, probes: impl Future<Output = T>) -> T {
+        if self.with(|open| open.planner.keeps_order()) != Some(true) {
+            return probes.await;
+        }
+        let _guard = self.changing.lock().await;
+        self.with(|open| open.acks.are_withheld = true);
+        let answers = probes.await;
+        self.with(Subscription::resume_acks);
+        answers
+    }
+
+    fn probe(&self, host: &Address) -> Probe<'_> {
+        self.client.probes.of(host, &self.queue)
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
+        self.slot.upgrade()?.lock().open().map(work)
+    }
+
+    /// Returns the progress of the consumer, if the broker may push a message to it.
+    fn waiting(&self) -> Option<(u64, u64)> {
+        self.with(|open| open.progress().filter(|_| open.credit() > 0))?
+    }
+
+    /// Waits until the consumer has waited for an [`INTERVAL`], and returns its progress.
+    async fn until_idle(&self) -> Option<(u64, u64)> {
+        let (mut before, mut since) = (None, SystemClock.now());
+        loop {
+            let (progress, now) = (self.waiting(), SystemClock.now());
+            if progress.is_none() || progress != before {
+                (before, since) = (progress, now);
+            } else if after(since, INTERVAL) <= now {
+                return progress;
+            }
+            SystemClock.sleep(TICK).await;
+        }
+    }
+
+    fn leave(&self) {
+        tracing::warn!(
+            target: LOG, queue = self.queue, host = %Escaped(&self.host),
+            "the queue is not responding on the current node, which may be cut off from its cluster; \
+             switching to another node automatically"
+        );
+        self.client.publisher.leave(&self.host, |_| true);
+        self.client.consuming.leave(&self.host);
+        if let Some(slot) = self.slot.upgrade() {
+            slot.lock().close();
+        }
+    }
+}

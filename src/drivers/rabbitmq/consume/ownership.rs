@@ -1,0 +1,74 @@
+//! Decides how freely a source may replace its consumer. AMQP needs a new consumer for each new prefetch.
+
+use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+
+/// The freedom to end the consumer of a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// The consumer can end at any time.
+    Free,
+    /// The queue is deleted without consumers. So an anchor, with a prefetch of 1 and the lowest priority, starts before
+    /// the consumer ends.
+    Anchored,
+    /// The consumer must stay active. Its prefetch only grows, and requeued messages stay in the process.
+    Fixed,
+    /// Like `Fixed`, for a queue from `create_keyed_queue`. The prefetch never changes, and only closing ends the consumer.
+    Keyed,
+    /// A quorum queue that may have a single active consumer. The first fetch decides.
+    FreeOrFixed,
+    /// A classic queue that may have a single active consumer. The first message decides.
+    AnchoredOrFixed,
+}
+
+impl Tenure {
+    /// Returns the tenure on a queue, as far as its profile shows it. That does not tell `Keyed` from `Fixed`.
+    pub(in crate::drivers::rabbitmq) fn of(profile: &Profile, is_ordered: bool) -> Self {
+        let Some(declaration) = &profile.declaration else {
+            return match profile.kind {
+                Kind::Classic => Self::AnchoredOrFixed,
+                Kind::Quorum => Self::FreeOrFixed,
+                Kind::Unknown => Self::Fixed,
+            };
+        };
+        // An anchor requeues messages. A quorum queue delivers them in the order of their return, and may delay them.
+        let minds_anchor = is_ordered && profile.kind != Kind::Classic || declaration.delays_requeues();
+        match (declaration.has_single_consumer(), declaration.needs_consumer()) {
+            (false, false) => Self::Free,
+            (false, true) if !minds_anchor => Self::Anchored,
+            _ => Self::Fixed,
+        }
+    }
+
+    /// Returns true if a requeue is known to break no promise of the queue.
+    pub(super) fn can_requeue(self) -> bool {
+        matches!(self, Self::Free | Self::Anchored)
+    }
+
+    pub(super) fn is_fixed(self) -> bool {
+        matches!(self, Self::Fixed | Self::Keyed)
+    }
+}
+
+/// Returns true if a [fixed](Tenure::Fixed) consumer can choose its successor.
+pub(super) fn can_hand_over(profile: &Profile) -> bool {
+    let version = profile.version.unwrap_or_default();
+    match profile.kind {
+        _ if !profile.may_be_single() => true,
+        // In earlier releases, the change can crash the queue.
+        Kind::Classic => version >= [3, 11, 5] || ([3, 10, 13]..[3, 11, 0]).contains(&version),
+        // Earlier releases ignore the priority. In later ones, a connection that is lost during the change stops the
+        // queue until its node restarts.
+        Kind::Quorum => ([4, 0, 0]..[4, 3, 0]).contains(&version),
+        Kind::Unknown => false,
+    }
+}
+
+/// Returns the priority with which a successor passes the consumers that wait.
+pub(super) fn successor_priority(profile: &Profile) -> i32 {
+    match profile.kind {
+        _ if !profile.may_be_single() => 0,
+        Kind::Classic => i32::MAX,
+        // In a quorum queue, a consumer with a higher priority takes over. That must stay possible.
+        Kind::Quorum | Kind::Unknown => 1,
+    }
+}

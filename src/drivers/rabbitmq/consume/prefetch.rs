@@ -1,0 +1,475 @@
+//! Decides how many messages the broker may push to a channel. Does no I/O, and takes the time as an argument.
+//!
+//! AMQP needs a new consumer for each new prefetch. The [`Tenure`] says how a queue allows that:
+//!
+//! ```text
+//! FreeOrFixed ------> Free or Anchored    a new consumer replaces the old one, with any prefetch
+//!                 |
+//! AnchoredOrFixed +-> Fixed               the consumer passes its place to a successor with a higher prefetch,
+//!                                         or has the full prefetch from the start
+//! ```
+//!
+//! A keyed queue is always `Keyed`: its prefetch is one setting of the program. A quorum queue delivers returned messages in
+//! the order of their return. If a consumer took only the first of them, and returned those again, they would come last.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use super::acks::{Acks, Turnover};
+use super::ownership::{Tenure, can_hand_over};
+use super::requeues::{Round, SMALL_ROUND};
+use crate::clock::after;
+use crate::drivers::rabbitmq::facts::LONG_CONSUMER_TIMEOUT;
+use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::drivers::rabbitmq::rules::consumer_timeout;
+use crate::engine::Credit;
+use crate::source::Prefetch;
+
+/// The highest prefetch of a fixed consumer, unless its first fetch needs more.
+const FIXED_PREFETCH: usize = 250;
+
+/// AMQP has 16 bits for a prefetch.
+const HIGHEST_PREFETCH: usize = u16::MAX as usize;
+
+/// The time after which messages that were pushed and not fetched are requeued.
+const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+
+/// The time for which a fixed prefetch must be too low before it grows. While an ack is being sent, one more message is
+/// wanted for a moment.
+const SHORTAGE: Duration = Duration::from_millis(50);
+
+/// The pause after the queue had too few messages for a handover.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// The prefetch of one channel.
+///
+/// `limit` is 0 exactly while the channel has no consumer, or only an anchor. The tenure changes only when a test of the
+/// queue has decided it, and when a fixed consumer gives up its place.
+pub(super) struct Planner {
+    tenure: Tenure,
+    /// True if the program or the queue has needed an order at the last step.
+    keeps_order: bool,
+    /// The `x-consumer-timeout` of new consumers.
+    own_timeout: Option<i64>,
+    /// The number of unsettled messages that the broker may push to the newest consumer.
+    limit: usize,
+    /// The last tag of earlier consumers. Their messages do not count towards `limit`.
+    before: u64,
+    growth: Growth,
+    /// The last timeout of this source, on any channel.
+    timeout: Option<LastTimeout>,
+    /// The tag of the last redelivered message.
+    last_return: u64,
+    /// False once the last message was a first delivery. The queue delivers returned messages before those.
+    may_have_returns: bool,
+    /// The shortest time in which a consumer has started. Like a round of requeues, that takes two requests and a commit.
+    round_time: Option<Duration>,
+    fetched_at: Instant,
+    turnover: Turnover,
+}
+
+/// The progress of a fixed consumer that can hand over.
+#[derive(Clone, Copy)]
+enum Growth {
+    /// It takes the messages that an earlier consumer has returned. A quorum queue delivers them in the order of their
+    /// return, so if this consumer ended with only the first of them, those would come last.
+    SeekingReturns,
+    Sufficient,
+    /// Its prefetch is too low, and may grow from this time on.
+    Due(Instant),
+}
+
+/// The state of a source when it last exceeded `consumer_timeout`. It outlives its channel.
+///
+/// With the same prefetch, the same messages would time out again and again, until their delivery limit deletes them. But a
+/// message that starts at once is in no such danger, so there is always room for one more than those in use.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct LastTimeout {
+    /// The number of messages that the source can settle well within the timeout.
+    safe_prefetch: usize,
+    /// The number of calls that may have outlasted their deliveries. The next deliveries can only wait for them.
+    late_calls: usize,
+    /// True until all the returned messages have arrived again.
+    applies: bool,
+    /// True until a later channel has ended for another reason.
+    pub(super) is_last_loss: bool,
+}
+
+/// The facts that a [`Planner`] does not follow by itself.
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub(in crate::drivers::rabbitmq) profile: &'a Profile,
+    pub(in crate::drivers::rabbitmq) acks: &'a Acks,
+    /// True if messages have arrived, and were not fetched.
+    pub(super) has_pushed: bool,
+    /// True if some of those exceed the limit in bytes.
+    pub(super) has_overflow: bool,
+    /// The most unsettled deliveries that a pushed message can have. `None` before the first one arrives.
+    pub(in crate::drivers::rabbitmq) failures: Option<u32>,
+    pub(in crate::drivers::rabbitmq) now: Instant,
+}
+
+/// The next change of the consumers.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Step {
+    Stay,
+    /// Find out whether a classic queue has a single active consumer, and then [decide](Planner::decide) the tenure.
+    TestClassicQueue,
+    /// End the consumer.
+    Stop,
+    /// End the consumer, and start one with the [next limit](Planner::next_limit).
+    Replace(Replacement),
+    /// End the consumer, keep its messages, and start one with this limit.
+    Probe(usize),
+    /// Let the broker use up the credit, and then ask for the [successor](Planner::successor).
+    HandOver(Reason),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Replacement {
+    /// True if the messages that were pushed and not fetched return to the queue.
+    pub(super) returns_surplus: bool,
+    /// The planned number of unsettled messages, with those of earlier consumers.
+    total: usize,
+    /// The number that a fast source may have for a moment instead.
+    peak: usize,
+    /// The number that the limits of the source allow.
+    highest: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Reason {
+    /// The queue may have further returned messages. The source may hold up to `most`.
+    Returns { most: usize },
+    /// The workers need this prefetch.
+    Shortage { limit: usize },
+}
+
+/// Follows the channel.
+impl Planner {
+    pub(in crate::drivers::rabbitmq) fn new(
+        tenure: Tenure,
+        timeout: Option<LastTimeout>,
+        now: Instant,
+    ) -> Self {
+        Self {
+            tenure,
+            keeps_order: false,
+            own_timeout: None,
+            limit: 0,
+            before: 0,
+            growth: Growth::SeekingReturns,
+            timeout,
+            last_return: 0,
+            may_have_returns: true,
+            round_time: None,
+            fetched_at: now,
+            turnover: Turnover::default(),
+        }
+    }
+
+    pub(in crate::drivers::rabbitmq) fn decide(&mut self, tenure: Tenure) {
+        self.tenure = tenure;
+    }
+
+    /// Adopts the needs of the program. Call this before a consumer starts.
+    pub(in crate::drivers::rabbitmq) fn follow(&mut self, limits: Prefetch, profile: &Profile) {
+        self.keeps_order = limits.ordered || !self.tenure.can_requeue();
+        let limits = limits.with_ordered(self.keeps_order);
+        self.own_timeout = consumer_timeout::own_timeout(profile.declaration.as_ref(), limits)
+            .filter(|_| profile.is_new_quorum_queue());
+    }
+
+    /// Records the start of a consumer. The limit of one with the lowest priority never applies, so the count stays.
+    pub(super) fn note_consumer(&mut self, priority: i32, took: Duration, acks: &Acks) {
+        self.round_time = Some(self.round_time.map_or(took, |shortest| shortest.min(took)));
+        if priority > i32::MIN {
+            self.before = acks.unsettled.keys().next_back().copied().unwrap_or(0);
+        }
+    }
+
+    /// Records the limit of the consumer that remains after a change.
+    pub(super) fn note_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
+    pub(super) fn note_delivery(&mut self, tag: u64, is_redelivered: bool) {
+        self.may_have_returns = is_redelivered;
+        if is_redelivered {
+            self.last_return = tag;
+        } else if let Some(timeout) = &mut self.timeout {
+            timeout.applies = false;
+        }
+    }
+
+    pub(super) fn note_fetch(&mut self, now: Instant) {
+        self.fetched_at = now;
+    }
+
+    pub(super) fn note_acks(&mut self, count: usize, now: Instant) {
+        self.turnover.add(count, now);
+    }
+}
+
+/// Answers questions.
+impl Planner {
+    pub(in crate::drivers::rabbitmq) fn tenure(&self) -> Tenure {
+        self.tenure
+    }
+
+    /// Returns the timeout for the planner of the next channel, when this one ends.
+    pub(super) fn last_timeout(&self, has_timed_out: bool, acks: &Acks) -> Option<LastTimeout> {
+        let Some(acked) = acks.acks_since_oldest().filter(|_| has_timed_out) else {
+            return self.timeout.map(|earlier| LastTimeout { is_last_loss: false, ..earlier });
+        };
+        // A call from before the last timeout may still hang. Its message has then waited here, without being in use.
+        let earlier = self.timeout.map_or(0, |timeout| timeout.late_calls);
+        let late_calls = acks.in_use() + earlier.min(acks.waiting_up_to(self.last_return));
+        Some(LastTimeout { safe_prefetch: (acked / 2).max(1), late_calls, applies: true, is_last_loss: true })
+    }
+
+    /// Returns true if the channel before this one has ended with a timeout.
+    pub(super) fn follows_timeout(&self) -> bool {
+        self.timeout.is_some_and(|timeout| timeout.is_last_loss)
+    }
+
+    pub(super) fn keeps_order(&self) -> bool {
+        self.keeps_order
+    }
+
+    pub(super) fn may_have_returns(&self) -> bool {
+        self.may_have_returns
+    }
+
+    pub(in crate::drivers::rabbitmq) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    pub(super) fn is_consuming(&self) -> bool {
+        self.limit > 0
+    }
+
+    /// Returns the number of further messages that the broker may push.
+    pub(in crate::drivers::rabbitmq) fn credit(&self, acks: &Acks) -> usize {
+        if self.is_consuming() { self.limit.saturating_sub(acks.open_after(self.before)) } else { 0 }
+    }
+
+    /// Returns the highest possible number of unsettled messages.
+    fn total_limit(&self, acks: &Acks) -> usize {
+        match self.is_consuming() {
+            true => self.limit + acks.unsettled.range(..=self.before).count(),
+            false => acks.unsettled.len(),
+        }
+    }
+
+    /// Returns true if no message may be on its way when the consumer is replaced.
+    ///
+    /// A quorum queue takes back the messages that cross a cancel. It may delay them, and they would be out of order with
+    /// other returned ones. Before RabbitMQ 4.3, it may also shuffle them, or put them at its end.
+    pub(super) fn minds_crossing(&self, profile: &Profile) -> bool {
+        let may_reorder = self.may_have_returns || profile.requeue_round() == Round::Small;
+        profile.delays_requeues() || self.keeps_order && may_reorder
+    }
+
+    pub(super) fn own_timeout(&self) -> Option<i64> {
+        self.own_timeout
+    }
+
+    /// Returns true if the broker takes no message back from new consumers.
+    pub(super) fn turns_timeout_off(&self) -> bool {
+        self.own_timeout == Some(LONG_CONSUMER_TIMEOUT)
+    }
+
+    /// Returns true if the consumer must end with its channel, although that counts as a failed delivery.
+    ///
+    /// After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a fixed
+    /// consumer does that while the delivery limit allows it.
+    pub(super) fn leaves_by_closing(&self, Situation { profile, failures, .. }: Situation<'_>) -> bool {
+        let is_affordable = failures.is_some_and(|failures| failures < profile.spare_deliveries());
+        match self.tenure {
+            Tenure::Keyed => true,
+            Tenure::Fixed => is_affordable && !profile.delays_only_failures(),
+            _ => false,
+        }
+    }
+}
+
+/// Plans.
+impl Planner {
+    /// Returns the prefetch of the first fixed consumer.
+    ///
+    /// It cannot requeue a message, and the broker takes back all that wait for too long. So if it can hand over, it starts
+    /// with the messages that are needed at once.
+    pub(super) fn first_fixed_limit(&mut self, demand: Credit, situation: Situation<'_>) -> usize {
+        self.follow(demand.limits, situation.profile);
+        if self.tenure == Tenure::Keyed {
+            return Prefetch::for_single_consumer(
+                demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX),
+            );
+        }
+        let Credit { count, limits, .. } = self.allow(demand, situation);
+        let limit = if may_grow(situation.profile, limits) { count } else { largest(limits).max(count) };
+        limit.min(HIGHEST_PREFETCH)
+    }
+
+    /// Returns the next step, and the limits for the pushed messages.
+    pub(in crate::drivers::rabbitmq) fn next(
+        &mut self,
+        demand: Credit,
+        situation: Situation<'_>,
+    ) -> (Step, Prefetch) {
+        self.follow(demand.limits, situation.profile);
+        let allowed = self.allow(demand, situation);
+        let step = match self.tenure {
+            Tenure::Free | Tenure::Anchored if allowed.count == 0 => Step::Stop,
+            Tenure::Free if let Some(further) = allowed.further => {
+                let is_waiting = self.limit == further && self.credit(situation.acks) == further;
+                if is_waiting { Step::Stay } else { Step::Probe(further.min(HIGHEST_PREFETCH)) }
+            }
+            Tenure::Free | Tenure::Anchored => self.plan_replacement(allowed, situation),
+            _ if allowed.count == 0 => Step::Stay,
+            Tenure::Fixed => self.plan_handover(allowed, situation),
+            Tenure::AnchoredOrFixed if situation.has_pushed => Step::TestClassicQueue,
+            Tenure::Keyed | Tenure::AnchoredOrFixed | Tenure::FreeOrFixed => Step::Stay,
+        };
+        (step, allowed.limits.with_ordered(self.keeps_order))
+    }
+
+    /// Lowers a demand to the messages that the source can settle, or requeue in order, in time.
+    fn allow(&self, Credit { mut count, mut limits, further }: Credit, situation: Situation<'_>) -> Credit {
+        let Situation { profile, acks, .. } = situation;
+        if let Some(timeout) = self.timeout.filter(|timeout| timeout.applies && !self.turns_timeout_off()) {
+            // If all messages wait for a key or a retry, only a further one can start.
+            let is_blocked = acks.in_use() == 0 && !situation.has_pushed;
+            let occupied = if is_blocked { acks.unsettled.len() - acks.held() } else { acks.in_use() };
+            // The late calls count from the start, because some consumers cannot raise their prefetch.
+            let on_demand = occupied.max(timeout.late_calls) + 1;
+            count = count.min(on_demand.max(timeout.safe_prefetch) + acks.held());
+            limits.messages = limits.messages.min(timeout.safe_prefetch);
+        }
+        if limits.ordered
+            && self.tenure == Tenure::Free
+            && let Some(returnable) =
+                self.round_time.and_then(|time| profile.requeue_round().highest_prefetch(time))
+        {
+            count = count.min(returnable.saturating_add(acks.held()));
+            limits.messages = limits.messages.min(returnable);
+        }
+        limits.messages = limits.messages.max(count);
+        Credit { count, limits, further }
+    }
+
+    /// Each change stops the deliveries for a moment. So the limit grows by twice the missing number, and shrinks only when
+    /// most of it is surplus, or when a slow handler leaves messages unused for a while.
+    fn plan_replacement(
+        &self,
+        Credit { count: wanted, limits, .. }: Credit,
+        situation: Situation<'_>,
+    ) -> Step {
+        let limit = self.total_limit(situation.acks);
+        let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= situation.now;
+        let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
+        if wanted <= limit && !shrinks && !situation.has_overflow {
+            return Step::Stay;
+        }
+        // If the queue delays requeued messages, the source takes no more than it needs, and keeps those that it has.
+        let is_frugal = situation.profile.delays_requeues();
+        let grows = (1..wanted).contains(&limit) && !is_frugal;
+        let mut total = if grows { wanted * 2 - limit } else { wanted };
+        if grows && limits.ordered && limit >= SMALL_ROUND {
+            // Each consumer can add a round of requeues. Doubling keeps them few.
+            total = total.max(limits.messages.min(limit * 2));
+        }
+        Step::Replace(Replacement {
+            returns_surplus: shrinks && !limits.ordered && !is_frugal,
+            total,
+            peak: if grows { limits.messages.min(wanted * 2).max(total) } else { total },
+            highest: limits.messages,
+        })
+    }
+
+    /// Returns the limit of the new consumer, after the old one has ended. With 0, none is needed.
+    pub(super) fn next_limit(&mut self, replacement: Replacement, acks: &Acks, now: Instant) -> usize {
+        let Replacement { total, peak, highest, .. } = replacement;
+        let earlier = acks.unsettled.len();
+        // The ack of an earlier message gives the new consumer no credit, so a fast source would need yet another one at once.
+        let peak = if self.turnover.soon_settles(earlier, now) { peak } else { total };
+        let limit = match peak.saturating_sub(earlier).min(total) {
+            // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
+            1.. if total >= highest => highest,
+            missing => missing,
+        };
+        limit.min(HIGHEST_PREFETCH)
+    }
+
+    fn plan_handover(
+        &mut self,
+        Credit { count: wanted, limits, .. }: Credit,
+        situation: Situation<'_>,
+    ) -> Step {
+        let Situation { profile, acks, failures, now, .. } = situation;
+        // Only a consumer that gets messages is known to be the active one.
+        if !may_grow(profile, limits) || failures.is_none() {
+            return Step::Stay;
+        }
+        let most = largest(limits);
+        if matches!(self.growth, Growth::SeekingReturns) && self.room_for_returns(most, situation) > 0 {
+            return Step::HandOver(Reason::Returns { most });
+        }
+        // Retries that wait in this process stay with the earlier consumer.
+        let limit = wanted.saturating_sub(acks.held()).min(most);
+        if limit + acks.held() <= self.total_limit(acks) {
+            self.growth = Growth::Sufficient;
+            return Step::Stay;
+        }
+        let due = if let Growth::Due(due) = self.growth { due } else { after(now, SHORTAGE) };
+        self.growth = Growth::Due(due);
+        let is_busy = self.credit(acks) * 4 <= self.limit * 3;
+        if due <= now && is_busy { Step::HandOver(Reason::Shortage { limit }) } else { Step::Stay }
+    }
+
+    /// Returns the limit of the successor, or `None` if the consumer stays.
+    ///
+    /// Only without credit can no message be on its way. A quorum queue takes back those that cross a cancel, and later ones
+    /// would overtake them.
+    pub(super) fn successor(&mut self, reason: Reason, situation: Situation<'_>) -> Option<usize> {
+        let is_full = self.credit(situation.acks) == 0;
+        match reason {
+            Reason::Returns { most } => {
+                let limit = Some(self.room_for_returns(most, situation)).filter(|room| is_full && *room > 0);
+                if limit.is_none() {
+                    self.growth = Growth::Sufficient;
+                }
+                limit
+            }
+            Reason::Shortage { limit } => {
+                self.growth =
+                    if is_full { Growth::Sufficient } else { Growth::Due(after(situation.now, PAUSE)) };
+                is_full.then_some(limit)
+            }
+        }
+    }
+
+    /// Returns the number of further returned messages to take. The total doubles with each successor.
+    fn room_for_returns(&self, most: usize, situation: Situation<'_>) -> usize {
+        let Situation { profile, acks, failures, .. } = situation;
+        let is_safe = failures.is_some_and(|failures| failures < profile.spare_deliveries());
+        if profile.kind == Kind::Classic || !self.may_have_returns || !is_safe {
+            return 0;
+        }
+        let total = self.total_limit(acks);
+        total.min(most.saturating_sub(total))
+    }
+}
+
+/// Returns false if a fixed source must keep one consumer. After a crash, a quorum queue returns the messages of each
+/// consumer in order, but takes the consumers in any order.
+fn may_grow(profile: &Profile, limits: Prefetch) -> bool {
+    can_hand_over(profile) && (profile.kind == Kind::Classic || !limits.ordered)
+}
+
+fn largest(limits: Prefetch) -> usize {
+    limits.messages.min(FIXED_PREFETCH)
+}

@@ -1,0 +1,589 @@
+//! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Once, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use futures::task::AtomicWaker;
+use futures::{FutureExt, StreamExt};
+use lapin::Consumer;
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions};
+use lapin::types::ShortString;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::acks::{Acks, Burst};
+use super::last_deliveries::LastDeliveries;
+use super::log_growth::LogGrowth;
+use super::ownership::Tenure;
+use super::prefetch::{LastTimeout, Planner, Situation};
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::errors::{classify, is_outage};
+use crate::drivers::rabbitmq::inspect::profile::{Profile, is_requeued_as_copy};
+use crate::drivers::rabbitmq::message::{broker_count, received};
+use crate::drivers::rabbitmq::rules::ReadFrom;
+use crate::drivers::rabbitmq::rules::late_returns::LateReturns;
+use crate::drivers::rabbitmq::rules::pushed::Pushed;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+
+/// Acks wait for others, so that one frame acks many. They are sent after this time, or when they are a quarter of the
+/// messages that the broker may push.
+const ACK_DELAY: Duration = Duration::from_millis(5);
+
+/// The time after which an anchor requeues a message that is not fetched.
+const LONGEST_ANCHORED: Duration = Duration::from_secs(3);
+
+/// The highest number of unsettled deliveries that a message reports if an earlier message can have caused them. A
+/// consumer handles such a message alone, and does not dead-letter it.
+const SHARED_BLAME: u32 = Message::SUSPICIOUS;
+
+#[derive(Clone)]
+pub(in crate::drivers::rabbitmq) struct Token {
+    pub(super) generation: u64,
+    pub(in crate::drivers::rabbitmq) tag: u64,
+    /// The number of the consumer that has received the message, or 0 after `basic.get`.
+    pub(in crate::drivers::rabbitmq) consumer: u64,
+    /// The message, if a plain requeue would do harm.
+    pub(in crate::drivers::rabbitmq) kept: Option<Message>,
+    /// True for a copy, which has reached the queue with another routing key than the original.
+    pub(super) is_rerouted: bool,
+    /// True if the message is redelivered, no requeue of this source explains that, and the broker has not counted it.
+    pub(super) is_returned_by_other: bool,
+}
+
+/// The treatment of the deliveries of a queue.
+#[derive(Clone, Copy)]
+pub(super) struct Reading {
+    /// See [`is_requeued_as_copy`].
+    pub(in crate::drivers::rabbitmq) safe_requeues: u32,
+    /// See [`dead_letter_limit`](crate::drivers::rabbitmq::inspect::profile::Profile::dead_letter_limit).
+    pub(in crate::drivers::rabbitmq) dead_letter_limit: Option<i64>,
+    pub(in crate::drivers::rabbitmq) has_dead_letters: bool,
+    /// True if even a queue that is taken for a classic one may count deliveries. On RabbitMQ, the count of such a message
+    /// comes from its publisher.
+    pub(super) may_count_deliveries: bool,
+    pub(super) sees_arguments: bool,
+    /// See [`Profile::cancels_late_consumers`].
+    pub(in crate::drivers::rabbitmq) cancels_late_consumers: bool,
+    /// See [`Profile::keeps_log_behind_oldest`].
+    pub(super) keeps_log: bool,
+    /// True for a keyed queue to which a policy can give delayed retries.
+    pub(super) minds_late_returns: bool,
+}
+
+struct Deliveries {
+    consumer: Consumer,
+    number: u64,
+    /// True if the consumer ends after the messages that are on their way.
+    is_cancelled: bool,
+    has_delivered: bool,
+}
+
+/// The place for the subscription of a source.
+pub(in crate::drivers::rabbitmq) enum Slot {
+    /// Has the last timeout, from which the next channel learns.
+    Empty(Option<LastTimeout>),
+    Open(Box<Subscription>),
+}
+
+impl Slot {
+    pub(in crate::drivers::rabbitmq) fn open(&mut self) -> Option<&mut Subscription> {
+        match self {
+            Self::Empty(_) => None,
+            Self::Open(open) => Some(open),
+        }
+    }
+
+    /// Empties the slot. Dropping the result closes the channel, so the broker requeues its messages.
+    pub(in crate::drivers::rabbitmq) fn take(&mut self) -> Option<Box<Subscription>> {
+        let timeout = self.last_timeout();
+        match std::mem::replace(self, Self::Empty(timeout)) {
+            Self::Empty(_) => None,
+            Self::Open(open) => Some(open),
+        }
+    }
+
+    /// Closes the channel, and returns the planner for the next one.
+    pub(super) fn next_planner(&mut self, tenure: Tenure) -> Planner {
+        self.close();
+        Planner::new(tenure, self.last_timeout(), SystemClock.now())
+    }
+
+    pub(in crate::drivers::rabbitmq) fn close(&mut self) {
+        drop(self.take());
+    }
+
+    /// Returns true if `consumer_timeout` has ended the last subscription that has ended.
+    pub(super) fn has_timed_out(&mut self) -> bool {
+        match self {
+            Self::Empty(timeout) => timeout.is_some_and(|timeout| timeout.is_last_loss),
+            Self::Open(open) => {
+                if open.has_ended() {
+                    open.has_timed_out()
+                } else {
+                    open.planner.follows_timeout()
+                }
+            }
+        }
+    }
+
+    fn last_timeout(&mut self) -> Option<LastTimeout> {
+        match self {
+            Self::Empty(timeout) => *timeout,
+            Self::Open(open) => {
+                let has_timed_out = open.has_timed_out();
+                open.planner.last_timeout(has_timed_out, &open.acks)
+            }
+        }
+    }
+}
+
+pub(super) struct Subscription {
+    /// Distinguishes channels, because tags start again on each.
+    generation: u64,
+    pub(in crate::drivers::rabbitmq) channel: Channel,
+    /// Has the tags of `pushed`, too.
+    pub(in crate::drivers::rabbitmq) acks: Acks,
+    pub(super) pushed: Pushed<Token>,
+    pub(in crate::drivers::rabbitmq) last_deliveries: LastDeliveries,
+    pub(super) late_returns: LateReturns,
+    pub(in crate::drivers::rabbitmq) log_growth: LogGrowth,
+    /// The unsettled deliveries of the last message that arrived.
+    last_failures: Option<u32>,
+    pub(super) planner: Planner,
+    /// True while the queue does not answer its probes.
+    pub(in crate::drivers::rabbitmq) is_silent: bool,
+    queue: String,
+    pub(in crate::drivers::rabbitmq) reading: Reading,
+    pub(in crate::drivers::rabbitmq) burst: Burst,
+    /// Oldest first. There are several only while one replaces another.
+    consumers: Vec<Deliveries>,
+    /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
+    ended: Option<Error>,
+    /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
+    pub(super) is_starting: bool,
+    /// The number of requeued messages that have not arrived again, and that no other source had returned before.
+    pub(super) own_returns: usize,
+    /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one is left.
+    pub(super) has_own_returns_back: bool,
+    limit_warning: Once,
+    /// The number of messages that have arrived and of consumers that have started.
+    events: u64,
+    /// True if the broker has ended a consumer without a reason.
+    is_cancelled: bool,
+    signals: Arc<Signals>,
+    _tending: AbortOnDropHandle<()>,
+}
+
+/// The tasks that a pushed message wakes.
+#[derive(Default)]
+struct Signals {
+    /// True if the consumer must be polled. Each settlement asks whether it has ended, and polling is slow.
+    has_news: AtomicBool,
+    fetching: AtomicWaker,
+    tending: Notify,
+}
+
+impl Wake for Signals {
+    fn wake(self: Arc<Self>) {
+        self.has_news.store(true, Ordering::SeqCst);
+        self.fetching.wake();
+        self.tending.notify_one();
+    }
+}
+
+impl Subscription {
+    pub(in crate::drivers::rabbitmq) fn new(
+        channel: Channel,
+        queue: String,
+        reading: Reading,
+        planner: Planner,
+        place: &Arc<Mutex<Slot>>,
+    ) -> Self {
+        static GENERATIONS: AtomicU64 = AtomicU64::new(1);
+        let signals = Arc::<Signals>::default();
+        let tending = tend(Arc::downgrade(place), Arc::clone(&signals));
+        Self {
+            generation: GENERATIONS.fetch_add(1, Ordering::Relaxed),
+            channel,
+            queue,
+            acks: Acks::default(),
+            pushed: Pushed::new(),
+            last_deliveries: LastDeliveries::default(),
+            late_returns: LateReturns::default(),
+            log_growth: LogGrowth::default(),
+            last_failures: None,
+            planner,
+            is_silent: false,
+            reading,
+            burst: Burst::default(),
+            consumers: Vec::new(),
+            ended: None,
+            is_starting: false,
+            own_returns: 0,
+            has_own_returns_back: false,
+            limit_warning: Once::new(),
+            events: 0,
+            is_cancelled: false,
+            signals,
+            _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
+        }
+    }
+
+    /// Adds a consumer, whose start `took` this long.
+    pub(in crate::drivers::rabbitmq) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
+        self.send_acks();
+        self.planner.note_consumer(priority, took, &self.acks);
+        self.events += 1;
+        self.consumers.push(Deliveries {
+            consumer,
+            number: self.events,
+            is_cancelled: false,
+            has_delivered: false,
+        });
+        self.is_starting = false;
+        self.signals.wake_by_ref();
+    }
+
+    /// Passes the current situation to the planner.
+    pub(super) fn plan<T>(
+        &mut self,
+        profile: &Profile,
+        ask: impl FnOnce(&mut Planner, Situation<'_>) -> T,
+    ) -> T {
+        let situation = Situation {
+            profile,
+            acks: &self.acks,
+            has_pushed: !self.pushed.is_empty(),
+            has_overflow: self.pushed.has_overflow(),
+            failures: self.failures(),
+            now: SystemClock.now(),
+        };
+        ask(&mut self.planner, situation)
+    }
+
+    /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
+    pub(in crate::drivers::rabbitmq) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
+        let mut tags = Vec::new();
+        for Deliveries { consumer, is_cancelled, .. } in &mut self.consumers {
+            if stays != Some(&consumer.tag()) && !std::mem::replace(is_cancelled, true) {
+                tags.push(consumer.tag());
+            }
+        }
+        tags
+    }
+
+    pub(in crate::drivers::rabbitmq) fn consumers(&self) -> usize {
+        self.consumers.len()
+    }
+
+    /// Returns true if the only purpose of the consumer is to stay subscribed.
+    pub(super) fn is_anchored(&self) -> bool {
+        !self.planner.is_consuming() && self.consumers.len() == 1
+    }
+
+    pub(super) fn oldest_tag(&self) -> Option<ShortString> {
+        self.consumers.first().map(|oldest| oldest.consumer.tag())
+    }
+
+    pub(super) fn newest_has_delivered(&self) -> bool {
+        self.consumers.last().is_some_and(|newest| newest.has_delivered)
+    }
+
+    /// Returns a number that changes when a message arrives or the consumer changes. `None` if there is no consumer.
+    pub(super) fn progress(&mut self) -> Option<(u64, u64)> {
+        (!self.has_ended() && self.planner.is_consuming() && !self.consumers.is_empty())
+            .then_some((self.generation, self.events))
+    }
+
+    /// Returns the number of further messages that the broker may push.
+    pub(in crate::drivers::rabbitmq) fn credit(&self) -> usize {
+        self.planner.credit(&self.acks)
+    }
+
+    /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
+    pub(in crate::drivers::rabbitmq) fn collect(&mut self) -> Option<&Error> {
+        if let Some(refusal) = self.channel.refusal() {
+            return Some(self.ended.insert(classify("receive", &refusal)));
+        }
+        if !self.is_starting && self.signals.has_news.swap(false, Ordering::SeqCst) {
+            let mut arrived = Vec::new();
+            // With several consumers, only a round that finds nothing shows that no earlier tag is missing.
+            while self.poll_consumers(&mut arrived) && self.consumers.len() > 1 {}
+            arrived.sort_by_key(|(delivery, _)| delivery.delivery_tag);
+            arrived.into_iter().for_each(|(delivery, consumer)| self.accept(delivery, consumer));
+        }
+        self.ended.as_ref()
+    }
+
+    /// Forgets consumers that have ended. Returns true if messages have arrived.
+    fn poll_consumers(&mut self, arrived: &mut Vec<(Delivery, u64)>) -> bool {
+        let (waker, before) = (Waker::from(Arc::clone(&self.signals)), arrived.len());
+        self.consumers.retain_mut(|Deliveries { consumer, number, is_cancelled, has_delivered }| {
+            self.ended = Some(loop {
+                match consumer.poll_next_unpin(&mut Context::from_waker(&waker)) {
+                    Poll::Pending => return true,
+                    Poll::Ready(Some(Ok(delivery))) => {
+                        *has_delivered = true;
+                        arrived.push((delivery, *number));
+                    }
+                    Poll::Ready(Some(Err(error))) => break classify("receive", &error),
+                    Poll::Ready(None) if *is_cancelled => return false,
+                    Poll::Ready(None) => {
+                        self.is_cancelled = true;
+                        let text = match self.reading.cancels_late_consumers && !self.planner.turns_timeout_off() {
+                            true => {
+                                "the broker cancelled the consumer; either a message was not settled within \
+                                 `consumer_timeout`, or the queue is deleted or unavailable"
+                            }
+                            false => "the broker cancelled the consumer, because the queue is deleted or unavailable",
+                        };
+                        break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
+                    }
+                }
+            });
+            false
+        });
+        arrived.len() > before
+    }
+
+    /// Returns the most unsettled deliveries that a pushed message can have, or `None` before the first one arrives.
+    ///
+    /// Returned messages come first, so those that are still on their way have no more than the last one.
+    pub(in crate::drivers::rabbitmq) fn failures(&self) -> Option<u32> {
+        self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
+    }
+
+    pub(in crate::drivers::rabbitmq) fn accept(&mut self, delivery: Delivery, consumer: u64) {
+        let Reading { safe_requeues, has_dead_letters, .. } = self.reading;
+        let tenure = self.planner.tenure();
+        self.events += 1;
+        self.planner.note_delivery(delivery.delivery_tag, delivery.redelivered);
+        let is_redelivered = delivery.redelivered;
+        let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
+        let counted = broker_count(&delivery);
+        let is_last = self.reading.dead_letter_limit.is_some_and(|limit| counted >= limit);
+        let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
+        if self.reading.keeps_log {
+            self.log_growth.note_delivery(message.body().len());
+        }
+        self.late_returns.note_delivery(&message, is_redelivered);
+        if is_last {
+            self.last_deliveries.insert(tag, &message, &self.acks);
+        }
+        // Other replicas take most requeued messages, so `own_returns` can be too high. A suspect is never among them.
+        let is_own_return =
+            is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
+        self.own_returns -= usize::from(is_own_return);
+        self.has_own_returns_back = is_own_return && self.own_returns == 0;
+        let is_counted = self.reading.may_count_deliveries && counted > 0;
+        if is_counted && !self.reading.sees_arguments {
+            self.warn_about_hidden_limit();
+        }
+        let is_returned_by_other = is_redelivered && !is_own_return && !is_counted;
+        self.last_failures = Some(message.unsettled_deliveries());
+        let most_blame = match tenure {
+            // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
+            Tenure::Fixed | Tenure::Keyed if tag > 1 => SHARED_BLAME,
+            // A consumer behind a wrapper may not know that deploys count, and must not dead-letter the message either.
+            Tenure::Keyed => Message::PRIME_SUSPECT - 1,
+            _ => u32::MAX,
+        };
+        if message.unsettled_deliveries() > most_blame {
+            message = message.with_unsettled_deliveries(most_blame);
+        }
+        let is_kept = tenure.is_fixed()
+            || tenure == Tenure::AnchoredOrFixed
+            || is_requeued_as_copy(&message, safe_requeues);
+        let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
+        self.acks.deliver(tag);
+        self.pushed.push(
+            message,
+            Token { generation: self.generation, tag, consumer, kept, is_rerouted, is_returned_by_other },
+        );
+    }
+
+    /// LavinMQ counts deliveries only in a queue with a limit.
+    fn warn_about_hidden_limit(&self) {
+        self.limit_warning.call_once(|| {
+            tracing::warn!(
+                target: LOG, queue = self.queue,
+                "windlass cannot read the queue's delivery limit; if the limit is low, a few crashes can make the \
+                 broker drop healthy messages, so make sure that it is above 5 (see `docs/reference/rabbitmq.md`)"
+            )
+        });
+    }
+
+    /// Returns true if the broker has ended the consumer because of `consumer_timeout`.
+    fn has_timed_out(&mut self) -> bool {
+        let Some(error) = self.collect() else { return false };
+        let text = Chain(error).to_string();
+        text.contains("delivery acknowledgement") && text.contains(" timed out")
+            || self.is_cancelled && self.reading.cancels_late_consumers && !self.planner.turns_timeout_off()
+    }
+
+    /// Returns a future that ends when the broker has processed all earlier frames of the channel.
+    ///
+    /// Its command repeats the current prefetch, because LavinMQ applies it to running consumers, too.
+    pub(in crate::drivers::rabbitmq) fn round_trip(
+        &self,
+        operation: &'static str,
+    ) -> impl Future<Output = Result<()>> + use<> {
+        let channel = self.channel.clone();
+        let prefetch = self.planner.limit().max(1) as u16;
+        async move { channel.answer(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
+    }
+
+    pub(super) fn has_ended(&mut self) -> bool {
+        self.collect().is_some()
+    }
+
+    /// Waits until `is_done`, or until the broker has ended the consumer.
+    pub(super) fn poll_until(&mut self, context: &Context<'_>, is_done: impl Fn(&Self) -> bool) -> Poll<()> {
+        self.signals.fetching.register(context.waker());
+        if self.has_ended() || is_done(self) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    pub(in crate::drivers::rabbitmq) fn has(&self, token: &Token) -> bool {
+        self.generation == token.generation && self.acks.unsettled.contains_key(&token.tag)
+    }
+
+    /// Sends the acks that wait, after [`ACK_DELAY`] or earlier.
+    pub(super) fn send_acks_soon(&mut self) {
+        let are_many = |open: &Self| open.acks.unsent() * 4 >= open.planner.limit();
+        if are_many(self) {
+            self.send_acks_before_gap();
+        }
+        if are_many(self) {
+            self.send_acks();
+        } else if self.acks.unsent() > 0 {
+            self.signals.tending.notify_one();
+        }
+    }
+
+    /// Sends the acks that wait, except those behind a gap that may still close within [`ACK_DELAY`]. Returns the time
+    /// at which these are due.
+    fn send_due_acks(&mut self) -> Option<Instant> {
+        self.send_acks_before_gap();
+        let due = after(self.acks.waiting_since()?, ACK_DELAY);
+        if SystemClock.now() < due {
+            return Some(due);
+        }
+        self.send_acks();
+        None
+    }
+
+    fn send_acks_before_gap(&mut self) {
+        let frame = self.acks.frame_before_gap();
+        self.send_frames(frame);
+    }
+
+    /// Sends all acks that wait.
+    pub(super) fn send_acks(&mut self) {
+        let frames = self.acks.frames();
+        self.send_frames(frames);
+    }
+
+    /// Frames must be queued in the order of their tags, so the caller holds the lock.
+    fn send_frames(&mut self, acks: impl IntoIterator<Item = (u64, bool)>) {
+        let mut frames = 0;
+        for (tag, multiple) in acks {
+            // The first poll queues the frame. The broker does not reply.
+            let _ = self.channel.basic_ack(tag, BasicAckOptions { multiple }).now_or_never();
+            frames += 1;
+        }
+        if frames > 0 {
+            self.burst.add(frames, SystemClock.now());
+        }
+    }
+
+    pub(super) fn resume_acks(&mut self) {
+        self.acks.are_withheld = false;
+        self.send_acks();
+    }
+
+    pub(in crate::drivers::rabbitmq) fn requeue(&mut self, tag: u64) {
+        self.nack(tag, true);
+    }
+
+    /// Passes a message to the dead-letter exchange of its queue. Without one, the broker deletes it.
+    pub(super) fn reject(&mut self, tag: u64) {
+        self.nack(tag, false);
+    }
+
+    fn nack(&mut self, tag: u64, requeue: bool) {
+        let _ = self.channel.basic_nack(tag, BasicNackOptions { requeue, multiple: false }).now_or_never();
+        self.acks.forget(tag);
+        self.burst.add(1, SystemClock.now());
+    }
+
+    /// Lets this source fetch a message again. It stays unsettled for the broker.
+    pub(in crate::drivers::rabbitmq) fn restore(&mut self, message: &Message, token: &Token) {
+        self.acks.set_in_use(token.tag, false);
+        self.pushed.restore(message.clone().put_back(), token.clone(), |other| other.tag < token.tag);
+        self.signals.fetching.wake();
+    }
+
+    /// Requeues the message of an idle anchor. Another consumer can take it, and the broker's `consumer_timeout` starts
+    /// again.
+    fn relieve_anchor(&mut self) {
+        if !self.is_anchored() || self.pushed.len() != 1 || self.pushed.has_overflow() {
+            return;
+        }
+        for token in self.pushed.truncate(0) {
+            match token.kept.as_ref().filter(|kept| is_requeued_as_copy(kept, self.reading.safe_requeues)) {
+                Some(message) => self.restore(message, &token),
+                None => self.requeue(token.tag),
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        // The engine subscribes again without an error, so only this line has the broker's reason.
+        let messages = self.acks.unsettled.len();
+        // A lost connection has its own warning.
+        if let Some(error) = self.collect().filter(|error| messages > 0 && !is_outage(error)).cloned() {
+            let error = Chain(&error);
+            let advice = match self.has_timed_out() {
+                true => "; if handlers need longer, raise the broker's `consumer_timeout`",
+                false => "",
+            };
+            tracing::warn!(
+                target: LOG, queue = self.queue, messages, error = %Escaped(error),
+                "the subscription was lost, so the broker will redeliver the unsettled messages, and some \
+                 may be handled twice; windlass resubscribes automatically{}", Escaped(advice)
+            );
+        }
+        self.resume_acks();
+        // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the
+        // connection if the cancel arrives after the close.
+        let _ = self.channel.close(200, "".into()).now_or_never();
+        self.signals.fetching.wake();
+    }
+}
+
+/// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
+async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
+    let mut due = None;
+    loop {
+        let is_idle = due.is_none()
+            && within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
+        SystemClock.sleep_until(due.take().unwrap_or_else(|| after(SystemClock.now(), ACK_DELAY))).await;
+        let Some(slot) = slot.upgrade() else { return };
+        if let Some(subscription) = slot.lock().open() {
+            due = subscription.send_due_acks();
+            subscription.collect();
+            if is_idle {
+                subscription.relieve_anchor();
+            }
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Creates and removes queues, exchanges and bindings, and notes them for the restorer.
+
+use super::declarer::Session;
+use super::difference::{Difference, is_conflict};
+use crate::broker::Binding;
+use crate::broker::topology::standard::standard_queue;
+use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
+use crate::codec::queue::dead_letter_queue;
+use crate::drivers::rabbitmq::client::{COMMAND_LIMIT, Client};
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::errors::lacks_permission;
+use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, unsuitable};
+use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_after};
+use crate::drivers::rabbitmq::inspect::profile::Profile;
+use crate::drivers::rabbitmq::message::{short, write_table};
+use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::Risk;
+
+const CREATE: &str = "create queue";
+
+impl Client {
+    pub(in crate::drivers::rabbitmq) fn session(&self, operation: &'static str) -> Session<'_> {
+        self.declarer.session(operation, COMMAND_LIMIT)
+    }
+
+    /// Returns the connection for declaring a quorum queue. Without a source, no consumer needs protection.
+    fn connection_for_quorum_queue(&self) -> Via {
+        if self.restorer.has_sources() { Via::Separate } else { Via::Consuming }
+    }
+
+    /// Returns true for a queue of this program's topology.
+    pub(in crate::drivers::rabbitmq) fn has_declared(&self, queue: &str) -> bool {
+        self.restorer.with_record(|record| record.queue(queue).is_some())
+    }
+
+    /// Declares a topology, and remembers each object that the broker accepts.
+    pub(in crate::drivers::rabbitmq) async fn declare_topology(&self, topology: &Topology) -> Result<()> {
+        self.restorer.catch_up().await?;
+        let mut session = self.session(DECLARE);
+        for object in Object::all_of(topology) {
+            if let Object::Queue(queue) = &object {
+                self.restorer.add(Object::Queue(self.declare_queue(&mut session, queue, topology).await?));
+                continue;
+            }
+            let via = self.restorer.connection_for(&object);
+            session.declare(via, &object).await?.map_err(|error| object.explain(error))?;
+            self.restorer.add(object);
+        }
+        session.end().await;
+        Ok(())
+    }
+
+    /// Creates a queue and its dead-letter queue, or accepts existing ones with other settings.
+    pub(in crate::drivers::rabbitmq) async fn create_queue(&self, queue: &str) -> Result<()> {
+        self.create_with_dead_letters(self.restorer.with_record(|record| record.own_settings(queue)), |_| {
+            Ok(())
+        })
+        .await
+    }
+
+    /// Like [`create_queue`](Self::create_queue), but refuses an existing queue that is known not to keep the order.
+    pub(in crate::drivers::rabbitmq) async fn create_keyed_queue(&self, queue: &str) -> Result<()> {
+        let mut is_verified = true;
+        self.create_with_dead_letters(keyed_queue(queue), |existing| {
+            is_verified = existing.declaration.is_some();
+            existing.obstacle_to_keys().map_or(Ok(()), |obstacle| Err(unsuitable(queue, obstacle)))
+        })
+        .await?;
+        self.restorer.with_record(|record| record.keyed.insert(queue.to_owned()));
+        self.priorities.forget(queue);
+        if is_verified { self.mark_keyed(CREATE, queue).await } else { Ok(()) }
+    }
+
+    /// `check` can refuse a queue that exists with other settings.
+    async fn create_with_dead_letters(
+        &self,
+        queue: QueueSpec,
+        mut check: impl FnMut(&Profile) -> Result<()>,
+    ) -> Result<()> {
+        self.restorer.prepare_creation(&queue.name).await?;
+        let dead_letters = standard_queue(&dead_letter_queue(&queue.name));
+        // A new queue can get dead letters at once. An existing one can be refused, which must leave nothing behind.
+        let is_new = !self.may_exist(CREATE, &queue.name).await?;
+        let order = if is_new { [&dead_letters, &queue] } else { [&queue, &dead_letters] };
+        let mut session = self.session(CREATE);
+        for settings in order {
+            // The broker could not report that an older dead-letter queue with such a name differs.
+            if settings.name != queue.name
+                && !Difference::is_safe_for(&settings.name)
+                && self.provide_dead_letter_queue(&mut session, CREATE, &settings.name).await?
+            {
+                continue;
+            }
+            let existing = self.create_or_inspect(&mut session, settings).await?;
+            if settings.name == queue.name {
+                existing.as_ref().map(&mut check).transpose()?;
+            }
+            self.accept(settings, existing);
+        }
+        session.end().await;
+        Ok(())
+    }
+
+    /// Returns the facts about an existing queue, unless that is known to have these settings.
+    async fn create_or_inspect(
+        &self,
+        session: &mut Session<'_>,
+        queue: &QueueSpec,
+    ) -> Result<Option<Profile>> {
+        let declared =
+            session.declare(self.connection_for_quorum_queue(), &Object::Queue(queue.clone())).await;
+        let Err(refusal) = declared.flatten() else { return Ok(None) };
+        let refusal = refusal.with_context("queue", &queue.name);
+        if !lacks_permission(&refusal) && !is_conflict(&refusal) {
+            return Err(refusal);
+        }
+        match inspect_after(self, CREATE, queue, &refusal).await {
+            Err(other) if other.kind() == ErrorKind::NotFound && lacks_permission(&refusal) => {
+                Err(creation_forbidden(queue, refusal))
+            }
+            Err(other) if other.kind() == ErrorKind::NotFound => Err(refusal),
+            found => found.map(Some),
+        }
+    }
+
+    /// Notes a queue for the restorer, and warns once about the risks of an `existing` one.
+    fn accept(&self, wanted: &QueueSpec, existing: Option<Profile>) {
+        let queue = wanted.name();
+        let own_settings = match &existing {
+            Some(profile) => profile.declaration.as_ref().and_then(|found| found.own_settings(queue)),
+            None => Some(wanted.clone()),
+        };
+        self.restorer.with_record(|record| record.calls.add_queue(queue, own_settings));
+        let Some(profile) = existing else { return };
+        if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
+            return;
+        }
+        if self.has_declared(queue) {
+            return;
+        }
+        if let Some(found) = &profile.declaration {
+            note_missing_defaults(wanted, &found.arguments);
+        }
+        // The user of a source may lack the permission to see the arguments, and could not warn of a limit that nobody chose.
+        let mut hazards = hazards_of(self, queue, &profile).into_iter();
+        if let Some(hazard) = hazards.find(|hazard| hazard.risk == Risk::DefaultDeliveryLimit) {
+            self.risks.report_at_creation(queue, hazard);
+        }
+    }
+
+    /// Creates a dead-letter queue if it is missing.
+    pub(in crate::drivers::rabbitmq) async fn declare_dead_letter_queue(&self, queue: &str) -> Result<()> {
+        short("the queue name", queue)?;
+        let via = self.connection_for_quorum_queue();
+        match self.session(CREATE).declare(via, &Object::Queue(standard_queue(queue))).await? {
+            // A replica of another release was faster.
+            Err(error) if is_conflict(&error) => Ok(()),
+            declared => declared,
+        }
+    }
+
+    pub(in crate::drivers::rabbitmq) async fn bind(
+        &self,
+        Binding { queue, exchange, pattern }: Binding<'_>,
+    ) -> Result<()> {
+        self.restorer.prepare_exchange(exchange).await?;
+        self.restorer.catch_up_on_queue(queue).await?;
+        self.look_up("bind", queue).await?;
+        let binding = Object::Binding(BindingSpec::queue(queue, exchange, pattern));
+        let mut session = self.session("bind");
+        match session.declare(Via::Consuming, &binding).await? {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.create_exchange(&mut session, exchange).await?;
+                session.declare(Via::Consuming, &binding).await??;
+            }
+            bound => bound?,
+        }
+        self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
+        self.compare_exchange(&mut session, exchange).await
+    }
+
+    /// Creates a durable topic exchange, unless a topology has described this one.
+    async fn create_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
+        if let Some(described) = self.restorer.with_record(|record| record.exchange(exchange).cloned()) {
+            return session.declare(Via::Separate, &Object::Exchange(described)).await?;
+        }
+        session.declare(Via::Consuming, &Object::Exchange(ExchangeSpec::topic(exchange))).await??;
+        self.restorer.with_record(|record| record.calls.add_exchange(exchange, true));
+        Ok(())
+    }
+
+    /// Finds out once if an existing exchange has the settings of `bind`. Usually, an earlier process has created it.
+    async fn compare_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
+        let is_known = self.restorer.with_record(|record| {
+            record.exchange(exchange).is_some() || record.calls.owns_exchange(exchange).is_some()
+        });
+        if is_known || exchange.starts_with("amq.") || !Difference::is_safe_for(exchange) {
+            return Ok(());
+        }
+        match self.create_exchange(session, exchange).await {
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                self.restorer.with_record(|record| record.calls.add_exchange(exchange, false));
+                Ok(())
+            }
+            compared => compared,
+        }
+    }
+
+    /// Removes a binding, and those of a topology that differ from it only in their arguments.
+    pub(in crate::drivers::rabbitmq) async fn unbind(
+        &self,
+        Binding { queue, exchange, pattern }: Binding<'_>,
+    ) -> Result<()> {
+        let plain = BindingSpec::queue(queue, exchange, pattern);
+        self.remove_binding(&plain).await?;
+        for variant in self.restorer.with_record(|record| record.variants_of(&plain)) {
+            if let Err(error) = self.remove_binding(&variant).await {
+                // The next call needs its arguments.
+                self.restorer.with_record(|record| record.add(Object::Binding(variant)));
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_binding(&self, binding: &BindingSpec) -> Result<()> {
+        self.restorer.forget_binding(binding).await;
+        let queue = binding.destination.name().into();
+        let arguments = write_table(&binding.arguments)?;
+        let unbind = async |channel: &Channel| {
+            channel
+                .queue_unbind(queue, binding.source.as_str().into(), binding.key.as_str().into(), arguments)
+                .await
+        };
+        self.on_channel("unbind", unbind).await
+    }
+}
+
+/// Adds the permissions to the refusal of a new queue. The broker names only the first one that is missing.
+fn creation_forbidden(queue: &QueueSpec, refusal: Error) -> Error {
+    let name = queue.name();
+    let needs = match dead_letter_queue(name) {
+        own if own == name => "`configure` on it".to_owned(),
+        dead_letters => format!(
+            "`configure` and `read` on it, and `write` on `amq.default`, through which the broker moves its dead \
+             letters to {dead_letters:?}"
+        ),
+    };
+    let text = format!("the user lacks a permission to create {queue}; grant {needs}");
+    Error::new(ErrorKind::Refused, CREATE).with_message(text).with_transient(false).with_source(refusal)
+}

@@ -1,0 +1,322 @@
+//! The way on which a message returns to its queue, at once or after a delay, with its routing key and its priority.
+//!
+//! ```text
+//! q.wait.v2.in ──▶ [q.wait.v2.32s] ──▶ q.wait.v2.32s ──▶ [q.wait.v2.1s] ──▶ q.wait.v2.1s
+//!                                                                                │ alternate exchange
+//!                                                      [q] ◀── q.wait.v2.back ◀──┘
+//! ```
+//!
+//! A message expires only at the head of its queue, so each wait queue has one delay, and a message passes those that add
+//! up to its own. Each of them dead-letters to an exchange of the same name, which finds the next one in the headers. No
+//! step looks at the routing key, or changes it.
+//!
+//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](parts), so they only drain.
+
+mod builder;
+#[cfg(feature = "rabbitmq")]
+pub(super) mod changes;
+mod delays;
+mod parts;
+mod permissions;
+#[cfg(feature = "rabbitmq")]
+pub(super) mod wait_queues;
+
+use std::time::{Duration, SystemTime};
+
+pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, Sender, WayBuilder};
+use self::delays::Delay;
+pub(crate) use self::permissions::permission_refused;
+use super::rules::LONGEST_NAME;
+use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::is_dead_letter_queue;
+use crate::message::{HeaderValue, Headers, Message};
+use crate::source::DeadLetter;
+
+/// The header with the first wait queue. With the delay of a wait queue as a suffix, it has the next one.
+const NEXT: &str = "windlass-wait";
+
+/// The header with the original exchange, which is empty for the default one. A process of version 0.1.4 overwrites
+/// `windlass-exchange` with the exchange of the delivery.
+const FROM: &str = "windlass-wait-from";
+
+/// The headers with the delay, and with the time of the publish since the Unix epoch. Both are in milliseconds.
+const DELAY: &str = "windlass-wait-for";
+const SINCE: &str = "windlass-wait-since";
+
+/// A message that is this early counts as due, because its publisher has another clock.
+const CLOCK_SKEW: Duration = Duration::from_millis(100);
+
+const ENTRANCE: &str = "in";
+const BACK: &str = "back";
+
+/// A group of wait queues. A message stays in one group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Group {
+    Usual,
+    /// See [`Group::for_message`].
+    HighPriority,
+    /// For a queue that ends with the connection of this number. The broker deletes them some time after their last use.
+    /// They have no exchanges, so a message keeps its route only in its headers.
+    Temporary(u64),
+}
+
+impl Group {
+    const LASTING: [Self; 2] = [Self::Usual, Self::HighPriority];
+
+    /// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
+    /// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
+    /// from RabbitMQ 3, so that follows the same rule.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn for_message(
+        message: &Message,
+        version: Option<super::rules::declaration::Version>,
+    ) -> Self {
+        use super::facts::priorities::Levels;
+
+        if Levels::TwoLevelQuorum.level_of(super::rules::published_priority(message)) > 0
+            && version < Some([4, 3, 0])
+        {
+            Self::HighPriority
+        } else {
+            Self::Usual
+        }
+    }
+
+    /// Returns the name of a wait queue or an exchange of `queue`.
+    fn name(self, queue: &str, label: impl std::fmt::Display) -> String {
+        match self {
+            Self::Usual => format!("{queue}.wait.v2.{label}"),
+            Self::HighPriority => format!("{queue}.wait.v2-high.{label}"),
+            Self::Temporary(connection) => format!("{queue}.wait.v2-{connection}.{label}"),
+        }
+    }
+
+    /// Like [`name`](Self::name), for a [lasting](Self::LASTING) group in stored format 7.
+    fn format_7_name(self, queue: &str, label: impl std::fmt::Display) -> String {
+        let infix = if self == Self::HighPriority { "high." } else { "" };
+        format!("{queue}.wait.{infix}{label}")
+    }
+}
+
+/// The wait queues that a message passes, longest delay first, and the queue that it then joins.
+pub(crate) struct Way<'a> {
+    queue: &'a str,
+    group: Group,
+    delay: Duration,
+    delays: Vec<Delay>,
+}
+
+impl<'a> Way<'a> {
+    pub(crate) fn new(queue: &'a str, delay: Duration, group: Group) -> Self {
+        let delays = match group {
+            _ if delay.is_zero() => Vec::new(),
+            // A second queue could expire before the message reaches it.
+            Group::Temporary(_) => vec![Delay::at_least(delay)],
+            Group::Usual | Group::HighPriority => Delay::split(delay),
+        };
+        Self { queue, group, delay, delays }
+    }
+
+    /// Returns the way without a delay.
+    pub(crate) fn back_to(queue: &'a str) -> Self {
+        Self::new(queue, Duration::ZERO, Group::Usual)
+    }
+
+    /// Returns true if the copy of a message cannot take the default exchange, which would replace its routing key.
+    ///
+    /// The broker dead-letters a message with its key, so the queue's dead-letter exchange could then drop it. A dead
+    /// letter has arrived, and keeps its route in its headers.
+    pub(crate) fn is_needed(queue: &str, copy: &Message) -> bool {
+        copy.has_own_key_in(queue)
+            && !is_dead_letter_queue(queue)
+            && DeadLetter::of(copy).is_none()
+            && Way::back_to(queue).back().len() <= LONGEST_NAME
+    }
+
+    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_stop).
+    pub(crate) fn exchange(&self) -> Option<String> {
+        match self.delays.first() {
+            _ if self.is_temporary() => None,
+            Some(_) => Some(self.group.name(self.queue, ENTRANCE)),
+            None => Some(self.back()),
+        }
+    }
+
+    /// Returns the name of the first queue, or else of the exchange. The broker routes all messages with one name alike.
+    pub(crate) fn first_stop(&self) -> String {
+        match self.delays.first() {
+            Some(delay) => self.group.name(self.queue, delay),
+            None if self.is_temporary() => self.queue.to_owned(),
+            None => self.back(),
+        }
+    }
+
+    /// Returns the routing key to publish with.
+    pub(crate) fn key<'b>(&'b self, message: &'b Message) -> &'b str {
+        message.route().map_or(self.queue, |route| &route.key)
+    }
+
+    /// Returns a message with the headers that lead it along the way.
+    pub(crate) fn direct(&self, message: &Message) -> Message {
+        let mut headers = message.headers().clone();
+        headers.insert(FROM, message.route().map_or("", |route| &route.exchange));
+        if !self.delay.is_zero() {
+            let since = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            for (name, time) in [(DELAY, self.delay), (SINCE, since)] {
+                headers.insert(name, i64::try_from(time.as_millis()).unwrap_or(i64::MAX));
+            }
+        }
+        let mut previous = None;
+        for &delay in &self.delays {
+            headers.insert(header_after(previous), delay.to_string());
+            previous = Some(delay);
+        }
+        // No binding has this value. It replaces one that another consumer may have copied from an earlier wait.
+        headers.insert(header_after(previous), BACK);
+        message.clone().with_headers(headers)
+    }
+
+    fn is_temporary(&self) -> bool {
+        matches!(self.group, Group::Temporary(_))
+    }
+
+    fn back(&self) -> String {
+        Group::Usual.name(self.queue, BACK)
+    }
+}
+
+/// The names that a group of wait queues can have.
+pub(crate) struct Possible {
+    /// If this exchange is missing, so are the queues.
+    pub(crate) entrance: String,
+    /// Longest delay first. Each has an exchange of the same name.
+    pub(crate) queues: Vec<String>,
+    /// True if the exchanges end with their queues. Deleting one by hand would be no safer than binding it.
+    is_auto_delete: bool,
+}
+
+/// Returns the names of all groups. AMQP lists nothing, so a driver asks for each name. Temporary wait queues expire by
+/// themselves, and are left out.
+pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible> {
+    let formats = Group::LASTING.into_iter().flat_map(|group| [(group, false), (group, true)]);
+    formats.map(move |(group, is_format_7)| {
+        let name = |label: &dyn std::fmt::Display| match is_format_7 {
+            true => group.format_7_name(queue, label),
+            false => group.name(queue, label),
+        };
+        let queues = Delay::all().iter().map(|delay| name(delay)).collect();
+        Possible { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
+    })
+}
+
+/// The wait queues of a queue, and the exchanges that can stay behind them.
+pub(crate) struct Found {
+    pub(crate) queues: Vec<String>,
+    /// In the order of their deletion, so that a deletion that was interrupted can find the rest.
+    pub(crate) exchanges: Vec<String>,
+}
+
+impl Found {
+    pub(crate) fn new(queue: &str) -> Self {
+        let back = Some(Way::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
+        Self { queues: Vec::new(), exchanges: Vec::from_iter(back) }
+    }
+
+    /// Adds a group whose entrance exists, with those of its queues that do.
+    pub(crate) fn add(&mut self, group: Possible, queues: Vec<String>) {
+        self.queues.extend(queues);
+        if !group.is_auto_delete {
+            let names = group.queues.into_iter().chain([group.entrance]);
+            self.exchanges.extend(names.filter(|name| name.len() <= LONGEST_NAME));
+        }
+    }
+}
+
+/// Returns the header that names the wait queue after this one, or the first.
+fn header_after(previous: Option<Delay>) -> String {
+    previous.map_or_else(|| NEXT.to_owned(), |delay| format!("{NEXT}-{delay}"))
+}
+
+/// Returns the rest of the delay of a message that has left its way too early. A policy can shorten the TTL of a wait
+/// queue, and a message skips one that was deleted.
+pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Duration> {
+    let read = |name| u64::try_from(headers.get(name)?.as_i64()?).ok().map(Duration::from_millis);
+    // A publisher whose clock is far ahead makes a message wait twice, and no longer.
+    let waited = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.saturating_sub(read(SINCE)?);
+    Some(read(DELAY)?.saturating_sub(waited)).filter(|rest| *rest > CLOCK_SKEW)
+}
+
+/// Removes the headers of a way. Returns the original exchange, if the message has taken one.
+pub(super) fn take_directions(headers: &mut Headers) -> Option<String> {
+    let HeaderValue::Text(exchange) = headers.remove(FROM)? else { return None };
+    for name in Vec::from_iter(headers.names().filter(|name| name.starts_with(NEXT)).map(str::to_owned)) {
+        headers.remove(&name);
+    }
+    Some(exchange)
+}
+
+/// Returns true for the name of an exchange on a way.
+pub(super) fn is_on_a_way(exchange: &str) -> bool {
+    split_name(exchange).is_some_and(|(_, label)| [ENTRANCE, BACK].contains(&label) || Delay::is_label(label))
+}
+
+/// Returns `orders` for `orders.wait.v2.1s`, and `None` for a name that no wait queue has.
+///
+/// The wait queues of stored formats 1 to 6 are named like `orders.wait.1000`.
+pub(super) fn destination_of(queue: &str) -> Option<&str> {
+    let (destination, label) = split_name(queue)?;
+    (Delay::is_label(label) || label.parse::<u64>().is_ok()).then_some(destination)
+}
+
+/// Returns the queue and the label in a [name](Group::name).
+fn split_name(name: &str) -> Option<(&str, &str)> {
+    let (queue, rest) = name.rsplit_once(".wait.")?;
+    Some((queue, rest.split_once('.').map_or(rest, |(_group, label)| label)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, Group, Message, Way, destination_of, is_on_a_way, rest_of_delay, take_directions};
+    use crate::clock::{Clock, SystemClock};
+    use crate::message::Route;
+
+    #[test]
+    fn a_message_has_its_directions_only_on_its_way() {
+        let message = Message::new("").with_header("own", 1).with_route(Route::new("shop", "order.paid"));
+        let way = Way::new("q", Duration::from_secs(33), Group::Usual);
+        assert_eq!(
+            [&*way.exchange().unwrap(), &way.first_stop(), way.key(&message)],
+            ["q.wait.v2.in", "q.wait.v2.32s", "order.paid"]
+        );
+
+        let mut headers = way.direct(&message).headers().clone();
+        let next = ["windlass-wait", "windlass-wait-32s", "windlass-wait-1s"];
+        assert_eq!(next.map(|name| headers.get(name).unwrap().as_str().unwrap()), ["32s", "1s", "back"]);
+        assert_eq!(take_directions(&mut headers).as_deref(), Some("shop"));
+        assert_eq!(&headers, message.headers());
+    }
+
+    #[test]
+    fn a_message_that_is_early_has_at_most_its_whole_delay_left() {
+        const HOUR: Duration = Duration::from_secs(3_600);
+        let before = SystemClock.wall();
+        let message = Way::new("q", HOUR, Group::Usual).direct(&Message::new(""));
+        let rest = |now| rest_of_delay(message.headers(), now);
+        assert_eq!([before - HOUR, SystemClock.wall() + HOUR].map(rest), [Some(HOUR), None]);
+        assert!(rest(SystemClock.wall() + HOUR / 2).is_some_and(|rest| rest <= HOUR / 2));
+        assert_eq!(rest_of_delay(Way::back_to("q").direct(&Message::new("")).headers(), before), None);
+    }
+
+    #[test]
+    fn names_lead_back_to_their_queue() {
+        for group in [Group::Usual, Group::HighPriority, Group::Temporary(3)] {
+            let way = Way::new("a.wait.b", Duration::from_millis(500), group);
+            assert_eq!(destination_of(&way.first_stop()), Some("a.wait.b"));
+            assert!(
+                [way.first_stop(), way.back()].iter().chain(&way.exchange()).all(|name| is_on_a_way(name))
+            );
+        }
+        assert_eq!(["q.wait.1000", "q.wait.1s", "q.wait.high.1s"].map(destination_of), [Some("q"); 3]);
+        assert_eq!(["q.wait.failing", "q.wait.s", "q.wait.1s.dlq", "q"].map(destination_of), [None; 4]);
+    }
+}

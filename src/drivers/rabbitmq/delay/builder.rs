@@ -1,0 +1,386 @@
+//! Declares the parts of a way before a message takes it. A driver adds only its [`Commands`].
+//!
+//! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
+//! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
+//!
+//! A wait queue that the broker has failed to start must be created again, even if no message needs it any more. The failure
+//! leaves a dead-letter worker behind. Unless that finds its queue within five minutes, it crashes the supervisor of all such
+//! workers on its node: <https://github.com/rabbitmq/rabbitmq-server/issues/16652>.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::delays::Delay;
+use super::parts::Part;
+use super::{Group, Way};
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq::restore::lock::{self, Locking};
+use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+const LOG: &str = "windlass::rabbitmq";
+
+pub(crate) const DECLARE_WAIT_QUEUE: &str = "declare wait queue";
+
+/// The time for which a refused declaration is not sent again, because the broker logs each one.
+const REFUSAL_TIME: Duration = Duration::from_secs(20);
+
+/// The time for which a source that starts or ends waits for the binding of its queue.
+const BINDING_LIMIT: Duration = Duration::from_secs(2);
+
+/// The time for which a retry waits for its declarations. The engine requeues it after 10 s, which skips its delay.
+const RETRY_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time for which a task tries to create a wait queue that a message has asked for in vain.
+const FINISH_LIMIT: Duration = Duration::from_secs(300);
+
+/// The pause between two attempts to reach the broker.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The I/O that a driver gives to the [`WayBuilder`], for the ways of one queue.
+pub(crate) trait Commands: Locking {
+    /// Waits until the queue is restored after a lost connection, which may need its lock.
+    fn catch_up(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns `NotFound` if the queue is missing, and `AlreadyClaimed` if it is exclusive to another connection.
+    fn look_up(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    fn has_exchange(&mut self, exchange: &str) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Declares objects in their order.
+    fn declare(&mut self, via: Via, objects: &[Object]) -> impl Future<Output = Result<()>> + Send;
+
+    fn delete_exchange(&mut self, exchange: &str) -> impl Future<Output = Result<()>> + Send;
+
+    /// Releases the lock and its connection. A connection limit may leave no room for publishing until then.
+    fn end(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// The origin of a message, which decides what happens if the broker cannot declare its way just now.
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// Waits for a lost connection for up to this time.
+    Publisher(Duration),
+    /// Soon gets a transient `Refused`, with which a retry waits in the process.
+    Source,
+}
+
+impl Sender {
+    /// Returns `None` if a retry that began at `start` cannot wait for `work` any longer.
+    async fn wait<T>(self, start: Instant, work: impl Future<Output = T>) -> Option<T> {
+        match self {
+            Self::Publisher(_) => Some(work.await),
+            Self::Source => {
+                let left = after(start, RETRY_LIMIT).saturating_duration_since(SystemClock.now());
+                within(&SystemClock, left, work).await
+            }
+        }
+    }
+}
+
+/// Remembers what this process has declared for the ways of each queue.
+#[derive(Default)]
+pub(crate) struct WayBuilder {
+    queues: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>,
+    /// The wait queues that the broker has neither created nor refused, each with the time at which a message first needed it.
+    unfinished: Mutex<HashMap<Unfinished, Instant>>,
+    has_unfinished: Notify,
+}
+
+/// A wait queue whose creation has begun.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Unfinished {
+    pub(crate) queue: String,
+    group: Group,
+    delay: Delay,
+}
+
+/// Its mutex is held during the declarations, so that concurrent messages share them, and keep their order.
+#[derive(Default)]
+struct Declared {
+    at: HashMap<Part, Instant>,
+    /// The last error of a part. It is also the result for each call that has begun by this time.
+    failures: HashMap<Part, (Instant, Error)>,
+    /// The time until which retries declare nothing, because the broker was too slow for the last one.
+    slow_until: Option<Instant>,
+}
+
+impl WayBuilder {
+    /// Declares the missing parts of a way, and calls `publish`. Repeats both once if someone has deleted a part.
+    ///
+    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has [claimed](Self::claim) it.
+    pub(crate) async fn send<F: Future<Output = Result<()>>>(
+        &self,
+        way: &Way<'_>,
+        sender: Sender,
+        mut commands: impl Commands,
+        publish: impl Fn() -> F,
+    ) -> Result<()> {
+        let mut is_first = true;
+        loop {
+            let start = SystemClock.now();
+            let sent = match self.build_for(sender, way, &mut commands).await {
+                Ok(()) => publish().await,
+                failed => failed,
+            };
+            match sent {
+                Err(error) if is_missing(&error) && std::mem::take(&mut is_first) => {
+                    self.of(way.queue).lock().await.forget_before(start);
+                }
+                sent => return sent,
+            }
+        }
+    }
+
+    async fn build_for(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+        let start = SystemClock.now();
+        loop {
+            let Err(error) = self.build(sender, way, commands).await else { return Ok(()) };
+            match (sender, error.kind()) {
+                (Sender::Publisher(patience), ErrorKind::Disconnected)
+                    if SystemClock.now() < after(start, patience) =>
+                {
+                    SystemClock.sleep(PAUSE).await;
+                }
+                (Sender::Source, _) if is_undecided(&error) => return Err(not_ready(error)),
+                _ => return Err(error),
+            }
+        }
+    }
+
+    async fn build(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+        let start = SystemClock.now();
+        let declared = self.of(way.queue);
+        let mut declared = sender.wait(start, declared.lock()).await.ok_or_else(timeout)?;
+        let now = SystemClock.now();
+        let missing = Vec::from_iter(way.parts().filter(|part| !declared.trusts(*part, now)));
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let mut failures = missing.iter().filter_map(|part| declared.failures.get(part));
+        if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
+            return Err(error.clone());
+        }
+        let begun = self.begin(way, &missing, now);
+        if matches!(sender, Sender::Source) && declared.slow_until > Some(now) {
+            return Err(timeout());
+        }
+        let add = Box::pin(async {
+            let added = declared.add(way, &missing, commands).await;
+            commands.end().await;
+            added
+        });
+        let Some(added) = sender.wait(start, add).await else {
+            declared.slow_until = Some(after(SystemClock.now(), RETRY_LIMIT));
+            return Err(timeout());
+        };
+        if !added.as_ref().is_err_and(is_undecided) {
+            self.unfinished.lock().retain(|unfinished, _| !begun.contains(unfinished));
+        }
+        added
+    }
+
+    /// Notes the quorum queues among the `missing` parts as unfinished, and returns them.
+    fn begin(&self, way: &Way<'_>, missing: &[Part], now: Instant) -> Vec<Unfinished> {
+        let mut begun = Vec::new();
+        for &part in missing.iter().filter(|_| !way.is_temporary()) {
+            if let Part::Queue(group, delay) = part {
+                let unfinished = begun.push_mut(Unfinished { queue: way.queue.to_owned(), group, delay });
+                self.unfinished.lock().entry(unfinished.clone()).or_insert(now);
+                self.has_unfinished.notify_one();
+            }
+        }
+        begun
+    }
+
+    /// Waits for wait queues that their messages have not managed to create. A task of the driver [finishes](Self::finish) them.
+    pub(crate) async fn next_unfinished(&self) -> Vec<Unfinished> {
+        while self.unfinished.lock().is_empty() {
+            self.has_unfinished.notified().await;
+        }
+        SystemClock.sleep(RETRY_LIMIT).await;
+        let (mut unfinished, now) = (self.unfinished.lock(), SystemClock.now());
+        unfinished.retain(|_, since| now < after(*since, FINISH_LIMIT));
+        unfinished.keys().cloned().collect()
+    }
+
+    /// Tries to create a wait queue. It stays unfinished unless the broker creates or refuses it.
+    pub(crate) async fn finish(&self, unfinished: &Unfinished, mut commands: impl Commands) {
+        let &Unfinished { ref queue, group, delay } = unfinished;
+        let way = Way { queue, group, delay: Duration::from_millis(delay.millis), delays: vec![delay] };
+        let built = self.build(Sender::Publisher(Duration::ZERO), &way, &mut commands).await;
+        if !built.as_ref().is_err_and(is_undecided) {
+            self.unfinished.lock().remove(unfinished);
+        }
+        if let Err(error) = built {
+            tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot create a wait queue");
+        }
+    }
+
+    /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
+    pub(crate) async fn rebind(queue: &str, mut commands: impl Commands) -> Result<()> {
+        let binding = [Way::back_to(queue).back_binding()];
+        match limited(commands.declare(Via::Consuming, &binding)).await {
+            // No message has waited.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            bound => bound,
+        }
+    }
+
+    /// Lets delayed messages reach a queue that `claim` has just created. No other connection can bind it.
+    pub(crate) async fn claim(queue: &str, mut commands: impl Commands) -> Result<()> {
+        let way = Way::back_to(queue);
+        let bind = async {
+            commands.declare(Via::Consuming, &way.objects(Part::Back)).await?;
+            // Wait queues and publishers of stored format 7 need their auto-delete exchange. Only its first binding is safe,
+            // because nothing deletes it until then.
+            if commands.has_exchange(&way.format_7_back()).await? {
+                return Ok(());
+            }
+            commands.declare(Via::Consuming, &way.format_7_back_objects()).await
+        };
+        limited(bind).await
+    }
+
+    /// Undoes [`claim`](Self::claim), before the queue is deleted. Due messages wait for its next owner.
+    pub(crate) async fn release_claim(queue: &str, mut commands: impl Commands) -> Result<()> {
+        limited(commands.delete_exchange(&Way::back_to(queue).back())).await
+    }
+
+    fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
+        let mut queues = self.queues.lock();
+        if let Some(declared) = queues.get(queue) {
+            return Arc::clone(declared);
+        }
+        // A sweep before each growth costs no more than the growth. Each message needs one of these parts.
+        if queues.len() == queues.capacity() {
+            let now = SystemClock.now();
+            let is_in_use = |found: &Declared| {
+                [Part::Back, Part::Destination].iter().any(|part| found.trusts(*part, now))
+            };
+            queues.retain(|_, declared| {
+                Arc::strong_count(declared) > 1 || declared.try_lock().is_ok_and(|found| is_in_use(&found))
+            });
+        }
+        Arc::clone(queues.entry(queue.to_owned()).or_default())
+    }
+}
+
+impl Declared {
+    fn trusts(&self, part: Part, now: Instant) -> bool {
+        self.at.get(&part).is_some_and(|at| now < after(*at, part.trusted_for()))
+    }
+
+    /// Declares the `missing` parts of a way, and notes the result of each.
+    async fn add(&mut self, way: &Way<'_>, missing: &[Part], commands: &mut impl Commands) -> Result<()> {
+        commands.catch_up().await?;
+        let creates_quorum_queue =
+            !way.is_temporary() && missing.iter().any(|part| matches!(part, Part::Queue(..)));
+        let via = if creates_quorum_queue { Via::Separate } else { Via::Consuming };
+        match missing {
+            [Part::Destination, ..] => {
+                self.note(Part::Destination, find_destination(way, commands).await.map(drop))?
+            }
+            _ if way.is_temporary() => {}
+            [Part::Back] => return self.note(Part::Back, renew_back(way, commands).await),
+            // Even a recent exchange may have ended with an earlier queue of this name.
+            _ => self.note(Part::Back, lock_and_declare_back(way, via, commands).await)?,
+        }
+        for &part in missing.iter().filter(|part| !matches!(part, Part::Destination | Part::Back)) {
+            self.note(part, commands.declare(via, &way.objects(part)).await)?;
+        }
+        Ok(())
+    }
+
+    /// Remembers the result of a declaration, and returns it.
+    fn note(&mut self, part: Part, result: Result<()>) -> Result<()> {
+        let now = SystemClock.now();
+        self.at.retain(|part, at| now < after(*at, part.trusted_for()));
+        self.failures.retain(|_, (end, _)| now <= after(*end, REFUSAL_TIME));
+        match &result {
+            Ok(()) => {
+                self.at.insert(part, now);
+            }
+            Err(error) => {
+                let stands = matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed);
+                self.at.remove(&part);
+                self.failures
+                    .insert(part, (if stands { after(now, REFUSAL_TIME) } else { now }, error.clone()));
+            }
+        }
+        result
+    }
+
+    /// Forgets what was declared before `start`, and keeps what a concurrent call has declared again since.
+    fn forget_before(&mut self, start: Instant) {
+        self.at.retain(|_, at| start < *at);
+        self.failures.retain(|_, (_, error)| !is_missing(error));
+    }
+}
+
+/// Returns true if this process can bind the queue, and `Unroutable` if that is missing.
+async fn find_destination(way: &Way<'_>, commands: &mut impl Commands) -> Result<bool> {
+    match commands.look_up().await {
+        Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(false),
+        // A connect does not find a virtual host.
+        Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => {
+            Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", way.queue))
+        }
+        found => found.map(|()| true),
+    }
+}
+
+/// Repeats the binding of the queue. That needs no lock, because it ends with the queue.
+async fn renew_back(way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+    match commands.declare(Via::Consuming, &[way.back_binding()]).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            lock_and_declare_back(way, Via::Consuming, commands).await
+        }
+        // The exchange exists, so the owner of the queue has claimed it.
+        Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(()),
+        bound => bound,
+    }
+}
+
+async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
+    // A missing queue is not worth a lock and its connection.
+    find_destination(way, commands).await?;
+    lock::acquire(commands, via, DECLARE_WAIT_QUEUE, way.queue).await?;
+    if find_destination(way, commands).await? {
+        commands.declare(Via::Consuming, &way.objects(Part::Back)).await
+    } else if commands.has_exchange(&way.back()).await? {
+        Ok(())
+    } else {
+        let text = "the queue is exclusive to another connection";
+        Err(Error::new(ErrorKind::AlreadyClaimed, "publish").with_message(text))
+    }
+}
+
+async fn limited(commands: impl Future<Output = Result<()>>) -> Result<()> {
+    within(&SystemClock, BINDING_LIMIT, commands).await.unwrap_or_else(|| Err(timeout()))
+}
+
+fn timeout() -> Error {
+    Error::new(ErrorKind::Timeout, DECLARE_WAIT_QUEUE)
+}
+
+/// Returns true if the broker has not answered, or has closed the connection, as it does if it fails to start a queue.
+fn is_undecided(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout)
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound)
+}
+
+fn not_ready(cause: Error) -> Error {
+    let text = "the broker is slow to create the wait queue; if this goes on, check its load and its log";
+    Error::new(ErrorKind::Refused, DECLARE_WAIT_QUEUE).with_message(text).with_source(cause)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,217 @@
+//! Sends a message on its [way](Way) to a queue, and finds the wait queues.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use lapin::ExchangeKind;
+use lapin::options::ExchangeDeclareOptions;
+
+use super::{
+    Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, WayBuilder, permission_refused,
+    possible_wait_queues,
+};
+use crate::broker::topology::QueueSpec;
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::errors::lacks_permission;
+use crate::drivers::rabbitmq::declare::declarer::Session;
+use crate::drivers::rabbitmq::message::short;
+use crate::drivers::rabbitmq::publish::publisher::Target;
+use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
+use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+/// The number of channels on which wait queues are looked up. Each missing one ends its channel.
+const LOOKUPS: usize = 8;
+
+/// A message at the start of its way.
+pub(in crate::drivers::rabbitmq) struct Journey<'a> {
+    exchange: Option<String>,
+    key: &'a str,
+    first_stop: String,
+    pub(in crate::drivers::rabbitmq) message: Message,
+}
+
+impl<'a> Journey<'a> {
+    pub(in crate::drivers::rabbitmq) fn new(way: &'a Way<'_>, message: &'a Message) -> Self {
+        Self {
+            exchange: way.exchange(),
+            key: way.key(message),
+            first_stop: way.first_stop(),
+            message: way.direct(message),
+        }
+    }
+
+    pub(in crate::drivers::rabbitmq) fn target(&self) -> Target<'_> {
+        match &self.exchange {
+            Some(exchange) => Target::Through { exchange, key: self.key, stop: &self.first_stop },
+            None => Target::Queue(&self.first_stop),
+        }
+    }
+}
+
+impl Client {
+    /// Publishes a message that joins its queue after a delay, with its routing key.
+    pub(in crate::drivers::rabbitmq) async fn publish_on_way(
+        &self,
+        queue: &str,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<()> {
+        let sender = Sender::Publisher(self.consuming.publish_timeout());
+        let send = async |group| {
+            let way = Way::new(queue, delay, group);
+            let journey = Journey::new(&way, message);
+            let publish = || self.publisher.publish(journey.target(), &journey.message);
+            let sent = self.ways.send(&way, sender, self.commands(queue), publish).await;
+            sent.map_err(|error| error.replace_context("queue", queue))
+        };
+        if !self.has_declared_temporary(queue) {
+            match send(Group::for_message(message, self.consuming.version())).await {
+                // It ends with the connection of its owner.
+                Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {}
+                sent => return sent,
+            }
+        }
+        Box::pin(send(Group::Temporary(0))).await
+    }
+
+    /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
+    pub(in crate::drivers::rabbitmq) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
+        if !Way::is_needed(queue, copy) {
+            return self.publisher.publish_copy(Target::Queue(queue), copy).await;
+        }
+        let way = Way::back_to(queue);
+        let journey = Journey::new(&way, copy);
+        let publish = || self.publisher.publish_copy(journey.target(), &journey.message);
+        self.ways.send(&way, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
+    }
+
+    /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
+    pub(in crate::drivers::rabbitmq) fn has_declared_temporary(&self, queue: &str) -> bool {
+        // A temporary wait queue would drop a retry that a full queue refuses.
+        let is_temporary = |queue: &QueueSpec| {
+            queue.exclusive || queue.auto_delete && queue.arguments.get("x-overflow").is_none()
+        };
+        self.restorer.with_record(|record| record.queue(queue).is_some_and(is_temporary))
+    }
+
+    /// Finds the wait queues of a queue by their exchanges, because another program can have a queue of such a name.
+    pub(in crate::drivers::rabbitmq) async fn find_wait_queues(
+        &self,
+        operation: &'static str,
+        queue: &str,
+    ) -> Result<Found> {
+        let mut found = Found::new(queue);
+        for possible in possible_wait_queues(queue) {
+            if !self.has_exchange(operation, &possible.entrance).await? {
+                continue;
+            }
+            let mut queues = Vec::new();
+            for names in possible.queues.chunks(LOOKUPS) {
+                let answers =
+                    try_join_all(names.iter().map(|name| self.has_exchange(operation, name))).await?;
+                queues.extend(
+                    names.iter().zip(answers).filter(|(_, exists)| *exists).map(|(name, _)| name.clone()),
+                );
+            }
+            found.add(possible, queues);
+        }
+        Ok(found)
+    }
+
+    async fn has_exchange(&self, operation: &'static str, name: &str) -> Result<bool> {
+        // A name that is too long for AMQP cannot exist.
+        let Ok(name) = short("the name", name) else { return Ok(false) };
+        let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
+        let find = async |channel: &Channel| {
+            channel.exchange_declare(name, ExchangeKind::Headers, options, Default::default()).await
+        };
+        match self.on_channel(operation, find).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => Ok(false),
+            found => found.map(|()| true),
+        }
+    }
+
+    /// Returns the I/O for the ways of a queue.
+    pub(in crate::drivers::rabbitmq) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
+        WayCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
+    }
+}
+
+/// Creates the wait queues that their messages have not managed to create.
+pub(in crate::drivers::rabbitmq) async fn finish_wait_queues(ways: Arc<WayBuilder>, client: Weak<Client>) {
+    loop {
+        for unfinished in ways.next_unfinished().await {
+            let Some(client) = client.upgrade() else { return };
+            ways.finish(&unfinished, client.commands(&unfinished.queue)).await;
+        }
+    }
+}
+
+pub(in crate::drivers::rabbitmq) struct WayCommands<'a> {
+    client: &'a Client,
+    queue: &'a str,
+    session: Session<'a>,
+}
+
+impl WayCommands<'_> {
+    fn explain<T>(&self, result: Result<T>) -> Result<T> {
+        result.map_err(|error| match lacks_permission(&error) {
+            true => permission_refused(&self.client.virtual_host(), self.queue, error),
+            false => error.with_context("queue", self.queue),
+        })
+    }
+}
+
+impl Locking for WayCommands<'_> {
+    async fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
+        self.session.try_lock(via, lock).await
+    }
+
+    async fn release_lock(&mut self) {
+        self.session.release_lock().await;
+    }
+}
+
+/// The look-ups have their own channels, because a missing object would close that of the lock.
+impl Commands for WayCommands<'_> {
+    async fn catch_up(&mut self) -> Result<()> {
+        self.client.restorer.catch_up_on_queue(self.queue).await
+    }
+
+    async fn look_up(&mut self) -> Result<()> {
+        match self.client.look_up(DECLARE_WAIT_QUEUE, self.queue).await {
+            // The declarations report the permissions that they need.
+            Err(error) if lacks_permission(&error) => Ok(()),
+            found => found.map(drop),
+        }
+    }
+
+    async fn has_exchange(&mut self, exchange: &str) -> Result<bool> {
+        let found = self.client.has_exchange(DECLARE_WAIT_QUEUE, exchange).await;
+        self.explain(found)
+    }
+
+    async fn declare(&mut self, via: Via, objects: &[Object]) -> Result<()> {
+        for object in objects {
+            match object {
+                Object::Queue(queue) => short("the name of the wait queue", &queue.name)?,
+                Object::Exchange(exchange) => short("the name of the exchange", &exchange.name)?,
+                Object::Binding(binding) => short("the name of the exchange", &binding.source)?,
+            };
+        }
+        let declared = self.session.declare_all(via, objects).await.flatten();
+        self.explain(declared)
+    }
+
+    async fn delete_exchange(&mut self, exchange: &str) -> Result<()> {
+        self.session.delete_exchanges(&[exchange.to_owned()]).await
+    }
+
+    async fn end(&mut self) {
+        self.session.end().await;
+    }
+}

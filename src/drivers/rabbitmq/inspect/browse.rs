@@ -1,0 +1,263 @@
+//! Reads the messages of a queue, and returns them before a delivery limit can delete them.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::{join_all, try_join_all};
+use lapin::Consumer;
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
+
+use super::checks::inspect;
+use super::profile::{Kind, is_requeued_as_copy};
+use crate::broker::Visitor;
+use crate::clock::{SystemClock, within};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::{Client, count, count_until};
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::errors::{classify, lacks_permission};
+use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
+use crate::drivers::rabbitmq::message::received;
+use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
+use crate::drivers::rabbitmq::rules::{Extent, ReadFrom, counted_for};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::message::overtaking::Mark;
+
+/// The number of copies that are published at once.
+const COPIES: usize = 100;
+
+/// A page ends if no message arrives for this time, because another consumer may have taken the rest.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// The time after which a test of copying counts as failed. During an alarm, the broker does not answer it.
+const COPY_TEST_TIME: Duration = Duration::from_secs(2);
+
+/// The time that a queue gets to requeue one message.
+const REQUEUE_TIME: Duration = Duration::from_micros(200);
+
+/// Visits the messages that the queue has at the start. They stay unsettled until the end, so that none arrives twice.
+pub(in crate::drivers::rabbitmq) async fn scan(
+    client: &Client,
+    queue: &str,
+    has_dead_letters: bool,
+    mut visitor: Visitor<'_>,
+) -> Result<()> {
+    let profile = inspect(client, "browse", queue).await?;
+    if profile.delays_requeues() {
+        return Err(browsing_refused(queue));
+    }
+    if profile.counts_requeues && !profile.is_unlimited() {
+        check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
+    }
+    // The broker can drop each spent letter that is taken and not copied, so the first one must be the last.
+    let may_be_spent = has_dead_letters && !profile.counts_requeues && profile.kind != Kind::Classic;
+    let largest_page = if may_be_spent && !can_copy(client).await { 1 } else { usize::MAX };
+    // A limit that cannot be seen may be as low as 1.
+    let is_hidden = profile.counts_requeues && profile.delivery_limit().is_none();
+    let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
+    let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
+    let reader = Reader { client, channel: client.consuming.channel().await?, queue, mark: Mark::random() };
+    let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
+    let from = ReadFrom { queue, has_dead_letters };
+    // Also asks an empty queue, which may refuse to be browsed.
+    let mut extent = Extent::new(total.max(1));
+    let (mut unread_copies, mut spent_copies) = (0_usize, Vec::new());
+    let mut outcome = Ok(());
+    while let wanted @ 1.. = visitor.wanted().min(extent.left()).min(largest_page) {
+        let page =
+            reader.take(wanted, profile.kind).await.map_err(|error| error.with_context("queue", queue))?;
+        if page.is_empty() {
+            break;
+        }
+        // A copy with a priority overtakes the unread messages.
+        let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, from));
+        let (copies, page): (Vec<_>, Vec<_>) =
+            page.into_iter().map(read).partition(|(_, message)| reader.mark.is_on(message));
+        let is_worn = |(_, message): &&(u64, Message)| is_requeued_as_copy(message, safe_requeues);
+        let worn = Vec::from_iter(page.iter().filter(is_worn).cloned());
+        match reader.replace(&worn).await {
+            Ok(()) => {}
+            Err(error) if profile.counts_requeues => warn_of_failed_copy(queue, &error),
+            Err(error) => {
+                outcome = Err(spent_letter_not_copied(queue).with_source(error));
+                break;
+            }
+        }
+        unread_copies = (unread_copies + worn.len()).saturating_sub(copies.len());
+        // Any other delivery limit allows the first requeue of a copy.
+        if profile.delivery_limit() == Some(0) && profile.counts_requeues {
+            spent_copies.extend(copies);
+        }
+        for (_, message) in page {
+            if extent.admit(&message) {
+                visitor.visit(message);
+            }
+        }
+        if extent.left() == 0 && visitor.wanted() > 0 {
+            let ready = reader.answer(count(&reader.channel, queue)).await?.message_count() as usize;
+            extent.extend(ready.saturating_sub(unread_copies));
+            if extent.is_cut_short() {
+                visitor.give_up();
+            }
+        }
+    }
+
+    let (seen, total) = (extent.read(), total.max(extent.read()));
+    if let Err(error) = reader.replace(&spent_copies).await {
+        warn_of_failed_copy(queue, &error);
+    }
+    // Tag 0 stands for all that are left.
+    reader.answer(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
+    // The next command must find the messages. A quorum queue counts each fetch and each page as a consumer until its
+    // messages are settled. A classic queue answers before it has requeued them.
+    let are_back = |found: &lapin::Queue| match profile.kind {
+        Kind::Classic => found.message_count() as usize >= total || found.consumer_count() > 0,
+        _ => found.consumer_count() <= consumers,
+    };
+    if seen > 0 {
+        let limit = SETTLING_TIME * 5 + REQUEUE_TIME * u32::try_from(seen).unwrap_or(u32::MAX);
+        // Only quorum queues that do not count requeues can delay them.
+        let are_delayed = |found: &lapin::Queue| {
+            !profile.counts_requeues
+                && found.consumer_count() == 0
+                && found.message_count() as usize + seen <= total
+        };
+        match reader.wait_for_requeues(total, limit, are_back).await {
+            Some(found) if are_delayed(&found) => tracing::warn!(
+                target: LOG, queue,
+                "the browsed messages are back in the queue but delayed, probably by a `delayed-retry-type` \
+                 policy; no action is needed, because they become ready after that delay"
+            ),
+            Some(_) => {}
+            None => tracing::warn!(
+                target: LOG, queue,
+                "the broker may still be requeuing the browsed messages, so a redrive or purge could miss \
+                 them; check for remaining messages after you redrive or purge"
+            ),
+        }
+    }
+    let _ = reader.answer(reader.channel.close(200, "".into())).await;
+    outcome
+}
+
+fn warn_of_failed_copy(queue: &str, error: &Error) {
+    let error = Chain(error);
+    tracing::warn!(
+        target: LOG, queue, error = %Escaped(&error),
+        "failed to reset the delivery count of the browsed messages, so the broker drops those that reach the \
+         delivery limit when they return, now or at a later listing; fix the error, or raise that limit"
+    );
+}
+
+struct Reader<'a> {
+    client: &'a Client,
+    channel: Channel,
+    queue: &'a str,
+    mark: Mark,
+}
+
+impl Reader<'_> {
+    async fn answer<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+        self.channel.answer("browse", command).await
+    }
+
+    /// Waits until `are_back`. The `limit` starts again whenever the queue grows towards `total`, because a classic queue
+    /// requeues each message separately, and a busy one is slow at that.
+    async fn wait_for_requeues(
+        &self,
+        total: usize,
+        limit: Duration,
+        are_back: impl Fn(&lapin::Queue) -> bool,
+    ) -> Option<lapin::Queue> {
+        let mut length = 0;
+        loop {
+            let has_grown = |found: &lapin::Queue| total.min(found.message_count() as usize) > length;
+            let found =
+                count_until(&self.channel, self.queue, limit, |found| are_back(found) || has_grown(found))
+                    .await?;
+            if are_back(&found) {
+                return Some(found);
+            }
+            length = found.message_count() as usize;
+        }
+    }
+
+    /// Takes up to `count` messages. Returns none only if the queue is empty.
+    async fn take(&self, count: usize, kind: Kind) -> Result<Vec<Delivery>> {
+        let Some(first) = self.get().await? else { return Ok(Vec::new()) };
+        // The end of a consumer can delete a classic queue. A quorum queue writes each fetch to its disk.
+        let others = match kind {
+            Kind::Quorum if count > 1 => self.consume(count - 1).await?,
+            _ => try_join_all((1..count).map(|_| self.get())).await?.into_iter().flatten().collect(),
+        };
+        Ok([first].into_iter().chain(others).collect())
+    }
+
+    async fn get(&self) -> Result<Option<Delivery>> {
+        let got = self.answer(self.channel.basic_get(self.queue.into(), BasicGetOptions::default())).await;
+        Ok(got.map_err(explain)?.map(|got| got.delivery))
+    }
+
+    /// Takes up to `count` messages with a new consumer, because a quorum queue limits the prefetch of each one.
+    async fn consume(&self, count: usize) -> Result<Vec<Delivery>> {
+        let Self { channel, queue, .. } = self;
+        self.answer(channel.basic_qos(count.try_into().unwrap_or(u16::MAX), Default::default())).await?;
+        let consume =
+            channel.basic_consume((*queue).into(), "".into(), Default::default(), Default::default());
+        let (mut consumer, mut page) = (self.answer(consume).await?, Vec::new());
+        fill(&mut page, count, &mut consumer).await?;
+        self.answer(channel.basic_cancel(consumer.tag(), Default::default())).await?;
+        // Messages can arrive during the cancel.
+        fill(&mut page, count, &mut consumer).await?;
+        Ok(page)
+    }
+
+    /// Replaces deliveries with copies at the end of their queue. Stops after a failure.
+    async fn replace(&self, deliveries: &[(u64, Message)]) -> Result<()> {
+        let replace = async |(tag, message): &(u64, Message)| {
+            self.client.publish_copy(self.queue, &self.mark.put_on(counted_for(message, self.queue))).await?;
+            self.answer(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
+        };
+        for part in deliveries.chunks(COPIES) {
+            join_all(part.iter().map(replace)).await.into_iter().collect::<Result<()>>()?;
+        }
+        Ok(())
+    }
+}
+
+async fn fill(page: &mut Vec<Delivery>, count: usize, consumer: &mut Consumer) -> Result<()> {
+    while page.len() < count
+        && let Some(Some(delivery)) = within(&SystemClock, QUIET, consumer.next()).await
+    {
+        page.push(delivery.map_err(|error| classify("browse", &error))?);
+    }
+    Ok(())
+}
+
+/// Returns an error if the user may not publish copies. No queue has the empty name, so this stores nothing.
+async fn check_copying(client: &Client) -> Result<()> {
+    match client.publish_copy("", &Message::new("")).await {
+        Err(error) if error.kind() == ErrorKind::Unroutable => Ok(()),
+        Err(error) if lacks_permission(&error) => {
+            let text = "the user lacks the write permission that browsing needs on this RabbitMQ version, where \
+                 windlass republishes browsed messages to keep them below the delivery limit; grant `write` on \
+                 `amq.default`";
+            Err(Error::new(ErrorKind::Refused, "browse").with_message(text).with_transient(false))
+        }
+        published => published,
+    }
+}
+
+async fn can_copy(client: &Client) -> bool {
+    matches!(within(&SystemClock, COPY_TEST_TIME, check_copying(client)).await, Some(Ok(())))
+}
+
+fn explain(error: Error) -> Error {
+    if error.kind() != ErrorKind::AlreadyClaimed {
+        return error;
+    }
+    let text =
+        "a quorum queue with a single active consumer cannot be browsed; use `stats` to count its messages";
+    Error::new(ErrorKind::Unsupported, "browse").with_message(text)
+}

@@ -1,0 +1,145 @@
+//! Finds channels for publishing within the `channel_max` of a connection, and closes those that stay idle.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::outgoing::Outlet;
+use super::outlets::Outlets;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::connection::Connection;
+use crate::error::Result;
+
+/// A channel closes after one or two such periods without a message.
+const SWEEP_PERIOD: Duration = Duration::from_secs(20);
+
+/// The longest time for which all channels may be busy before a further connection opens. Their queues may be stuck.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// The time between two searches for an idle channel. A signal would instead add work to every confirmation.
+const POLL: Duration = Duration::from_millis(1);
+
+/// What a channel is needed for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It stays with a lane.
+    Lane,
+    /// It closes after one call.
+    OneCall,
+}
+
+/// The channels of a publisher.
+pub(super) struct Pool {
+    shared: Arc<Shared>,
+    /// The time since which a search has found no channel. Held during a search, so that callers get their channels in turn,
+    /// and a burst to many lanes reuses those of its first messages.
+    full_since: tokio::sync::Mutex<Option<Instant>>,
+    sweeper: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+/// The state that a pool shares with its task.
+struct Shared {
+    outlets: Mutex<Outlets<Outlet>>,
+    connection: Arc<Connection>,
+    bulk: Arc<Connection>,
+}
+
+impl Pool {
+    pub(in crate::drivers::rabbitmq) fn new(connection: Arc<Connection>, bulk: Arc<Connection>) -> Self {
+        let shared = Arc::new(Shared { outlets: Mutex::new(Outlets::new()), connection, bulk });
+        Self { shared, full_since: tokio::sync::Mutex::default(), sweeper: Mutex::default() }
+    }
+
+    pub(in crate::drivers::rabbitmq) fn outlets(&self) -> MutexGuard<'_, Outlets<Outlet>> {
+        self.shared.outlets()
+    }
+
+    /// Returns a channel that no lane has, and on which nothing is unconfirmed. Cancel safe.
+    pub(in crate::drivers::rabbitmq) async fn channel(
+        &self,
+        connection: &Connection,
+        purpose: Purpose,
+    ) -> Result<Channel> {
+        self.start_sweeper();
+        // Large messages open their channels concurrently, as long as there is room.
+        if purpose == Purpose::OneCall
+            && let Some(channel) = connection.channel_unless_full().await?
+        {
+            return Ok(channel);
+        }
+        let mut full_since = self.full_since.lock().await;
+        let found = loop {
+            if let Some(found) = self.search(connection).await.transpose() {
+                break found;
+            }
+            let now = SystemClock.now();
+            let max_wait = MAX_WAIT.min(connection.publish_timeout() / 3);
+            if connection.is_blocked() {
+                // The alarm would block a further connection, too.
+                *full_since = None;
+            } else if after(*full_since.get_or_insert(now), max_wait) <= now {
+                break connection.channel().await;
+            }
+            SystemClock.sleep(POLL).await;
+        };
+        *full_since = None;
+        found
+    }
+
+    /// Reuses or opens a channel. Returns `None` if the connection is full of busy ones.
+    async fn search(&self, connection: &Connection) -> Result<Option<Channel>> {
+        let open = connection.open().await?;
+        // An older connection may have an expired login, or lead to a node that is cut off.
+        let fits = |outlet: &Outlet| open.owns(&outlet.channel) && outlet.is_open();
+        // A channel can have only one consumer of replies, so it closes instead, and makes room for another.
+        let reuse = |outlet: Arc<Outlet>| outlet.replies.is_none().then(|| outlet.channel.clone());
+        let surplus = self.outlets().take_surplus(fits);
+        if let Some(channel) = surplus.and_then(reuse) {
+            return Ok(Some(channel));
+        }
+        let opened = connection.channel_unless_full().await?;
+        Ok(opened.or_else(|| self.outlets().take_idle(fits).and_then(reuse)))
+    }
+
+    fn start_sweeper(&self) {
+        let mut sweeper = self.sweeper.lock();
+        // A task ends with its runtime, which a broker can outlive.
+        if sweeper.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            *sweeper = Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.shared).sweep())));
+        }
+    }
+
+    /// Stops the task.
+    pub(in crate::drivers::rabbitmq) async fn close(&self) {
+        let sweeper = self.sweeper.lock().take();
+        if let Some(sweeper) = sweeper {
+            sweeper.abort();
+            let _ = sweeper.await;
+        }
+    }
+}
+
+impl Shared {
+    fn outlets(&self) -> MutexGuard<'_, Outlets<Outlet>> {
+        self.outlets.lock()
+    }
+
+    async fn sweep(self: Arc<Self>) {
+        loop {
+            // A connection that opens during this period may not have its first channel yet.
+            let had_bulk_connection = self.bulk.current().is_some();
+            SystemClock.sleep(SWEEP_PERIOD).await;
+            // The broker reads nothing during an alarm, so a channel could neither close nor open again.
+            if self.connection.is_blocked() || self.bulk.is_blocked() {
+                continue;
+            }
+            self.outlets().sweep();
+            if had_bulk_connection && !self.outlets().has_bulk() {
+                self.bulk.release();
+            }
+        }
+    }
+}

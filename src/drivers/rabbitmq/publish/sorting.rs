@@ -1,0 +1,103 @@
+//! Finds out how a queue treats priorities, for the guard of the publisher.
+
+use std::sync::Arc;
+
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::errors::lacks_permission;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+use crate::drivers::rabbitmq::inspect::checks::{declaration_of, inspect, inspect_again};
+use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::drivers::rabbitmq::rules::declaration::Declaration;
+use crate::drivers::rabbitmq::rules::priority_guard::{Sorting, needs_guard};
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+const OPERATION: &str = "publish";
+
+pub(in crate::drivers::rabbitmq) enum Inspected {
+    Queue { profile: Profile, is_keyed: bool },
+    Stream,
+}
+
+impl Sorting for Inspected {
+    fn levels(&self) -> Option<Levels> {
+        match self {
+            Self::Queue { profile, .. } => profile.levels(),
+            Self::Stream => Some(Levels::Stream),
+        }
+    }
+
+    fn is_keyed(&self) -> bool {
+        matches!(self, Self::Queue { is_keyed: true, .. })
+    }
+
+    fn is_hidden(&self) -> bool {
+        !matches!(self, Self::Queue { profile, .. } if profile.is_revealed())
+    }
+}
+
+impl Profile {
+    /// Returns `None` if the broker does not reveal them to this user.
+    pub(in crate::drivers::rabbitmq) fn levels(&self) -> Option<Levels> {
+        match &self.declaration {
+            // LavinMQ ignores the type.
+            Some(known) if self.is_other_product => Some(Levels::of_classic_queue(&known.arguments)),
+            Some(known) => Some(Levels::of(&known.arguments, self.version)),
+            None => (self.kind == Kind::Quorum).then(|| Levels::of_quorum_queue(self.version)),
+        }
+    }
+}
+
+impl Client {
+    /// Calls `send` with a message for this queue, unless the queue would not honour its priority.
+    pub(in crate::drivers::rabbitmq) async fn guarded<T, F: Future<Output = Result<T>>>(
+        &self,
+        queue: &str,
+        message: Message,
+        send: impl FnOnce(Message) -> F,
+    ) -> Result<T> {
+        if !needs_guard(queue, &message) {
+            return send(message).await;
+        }
+        let look = |previous| Box::pin(self.find_sorting(queue, previous));
+        Box::pin(self.priorities.publish(queue, message, self.consuming.publish_timeout(), look, send)).await
+    }
+
+    async fn find_sorting(&self, queue: &str, previous: Option<Arc<Inspected>>) -> Result<Inspected> {
+        if let Some(declaration) = self.own_exclusive_queue(queue) {
+            return Ok(Inspected::Queue { profile: Profile::exclusive(declaration, None), is_keyed: false });
+        }
+        self.restorer.catch_up_on_queue(queue).await?;
+        let inspected = match previous.as_deref() {
+            Some(Inspected::Queue { profile, .. }) => {
+                inspect_again(self, OPERATION, queue, Some(profile)).await
+            }
+            _ => inspect(self, OPERATION, queue).await,
+        };
+        let profile = match inspected {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Inspected::Stream),
+            Err(error) if error.kind() == ErrorKind::AlreadyClaimed || lacks_permission(&error) => {
+                Profile::unknown(self.consuming.version())
+            }
+            inspected => inspected?,
+        };
+        let found = Inspected::Queue { is_keyed: self.is_keyed(OPERATION, queue, &profile).await?, profile };
+        if previous.is_none() && found.levels().is_none() {
+            tracing::info!(
+                target: LOG, queue,
+                "cannot check whether the queue honours priorities, because its arguments are hidden from this \
+                 user; publishing them unchecked"
+            );
+        }
+        Ok(found)
+    }
+
+    /// Returns the declaration of an exclusive queue of this program. The broker reveals it to nobody.
+    fn own_exclusive_queue(&self, queue: &str) -> Option<Declaration> {
+        self.restorer.with_record(|record| match record.queue(queue) {
+            Some(declared) => declared.exclusive.then(|| declaration_of(declared)),
+            None => record.is_claimed(queue).then(Declaration::default),
+        })
+    }
+}

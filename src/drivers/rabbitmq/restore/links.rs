@@ -1,0 +1,34 @@
+//! The facts that a source knows if it has a connection of its own, as over AMQP 1.0.
+
+use super::Restorer;
+use crate::broker::topology::Destination;
+
+impl Restorer {
+    /// Notes that a source could not connect. The dialer misses an outage that begins while no connection is open.
+    pub(crate) fn note_failed_connect(&self, queue: &str) {
+        self.state().doubt(queue);
+        self.has_work.notify_one();
+    }
+
+    /// Notes that a source has found its queue, so that its failed bindings are worth another attempt.
+    pub(crate) fn note_found(&self, queue: &str) {
+        let mut state = self.state();
+        state.unverified.remove(queue);
+        let failed = state.backlog.failed().iter().map(|failure| &failure.object);
+        let objects = failed.filter(|object| object.queue() == Some(queue)).cloned().collect();
+        state.backlog.add(objects);
+    }
+
+    /// Notes that the source of a claim has created its queue again, without bindings.
+    pub(crate) fn note_reclaimed(&self, queue: &str) {
+        self.state().restore(Destination::Queue(queue.to_owned()));
+        self.has_work.notify_one();
+    }
+
+    /// Returns true if this queue may have been lost, or is not completely restored.
+    pub(crate) fn is_restoring(&self, queue: &str) -> bool {
+        let state = self.state();
+        state.unverified.contains(queue)
+            || state.backlog.objects().any(|object| object.queue() == Some(queue))
+    }
+}

@@ -1,0 +1,52 @@
+//! The I/O that a driver gives to the restorer.
+
+use futures::future::BoxFuture;
+
+use super::object::Object;
+use crate::error::{Error, Result};
+
+pub(crate) trait Protocol: Send + Sync {
+    /// Returns when the dialer has counted each lost connection that later requests depend on.
+    fn reconnect(&self) -> BoxFuture<'_, Result<()>>;
+
+    /// Begins a series of requests. Connects only with the first one.
+    fn requests(&self) -> Box<dyn Requests + '_>;
+}
+
+/// A method that takes a list answers for its start, in order, and for at least one item. The caller asks again for the rest.
+pub(crate) trait Requests: Send {
+    /// Declares objects. Fails only if the broker is not reached.
+    fn restore<'a>(&'a mut self, via: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>>;
+
+    /// Like [`restore`](Self::restore), for a queue that is missing. Other replicas create it at the same time, so it needs its
+    /// [lock](crate::drivers::rabbitmq::restore::lock).
+    fn create<'a>(&'a mut self, via: Via, queue: &'a Object) -> BoxFuture<'a, Result<Vec<Declared>>> {
+        self.restore(via, std::slice::from_ref(queue))
+    }
+
+    /// Returns true for each queue that is known to be missing. An error is about the first one.
+    fn lacks_queues<'a>(&'a mut self, via: Via, queues: &'a [String]) -> BoxFuture<'a, Result<Vec<bool>>>;
+
+    /// Returns true if the exchange is known to be missing.
+    fn lacks_exchange<'a>(&'a mut self, via: Via, exchange: &'a str) -> BoxFuture<'a, Result<bool>>;
+}
+
+/// The connection on which a request runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// The connection that consumes, and so owns the exclusive queues. No other one can bind them.
+    Consuming,
+    /// A connection whose loss affects no consumer.
+    Separate,
+}
+
+/// The broker's answer to a declaration. The errors go into the log, and into the health of a source.
+pub(crate) enum Declared {
+    Done,
+    /// The exchange exists with another type, so it routes by other rules.
+    OtherType(Error),
+    /// The exchange or queue differs in another setting.
+    Conflict(Error),
+    /// Has the kind `AlreadyClaimed` while this process does not own its exclusive queue.
+    Failed(Error),
+}

@@ -1,0 +1,66 @@
+//! Decides whether a source turns off the broker's `consumer_timeout`, as quorum queues allow from RabbitMQ 4.3 on.
+//!
+//! That timeout runs from the delivery, so it includes the wait for a worker, a key or a batch. No value derived from the
+//! `timeout` of a call could cover those waits, so the source asks for a time that is never reached.
+
+use std::time::Duration;
+
+use super::declaration::Declaration;
+use crate::drivers::rabbitmq::facts::LONG_CONSUMER_TIMEOUT;
+use crate::source::Prefetch;
+
+/// Returns the timeout in milliseconds that a source with these limits asks for. `queue` is `None` if it is hidden.
+pub(crate) fn own_timeout(queue: Option<&Declaration>, limits: Prefetch) -> Option<i64> {
+    if is_turned_off(queue, limits) {
+        return Some(LONG_CONSUMER_TIMEOUT);
+    }
+    // Unless a consumer repeats the argument, a shorter timeout from a policy wins.
+    queue?.number("x-consumer-timeout").filter(|_| limits.reader.keeps_deliveries)
+}
+
+/// Returns true if the broker must take no message back.
+fn is_turned_off(queue: Option<&Declaration>, limits: Prefetch) -> bool {
+    // A timeout returns only some of the messages, and these then overtake the others.
+    if limits.ordered {
+        return true;
+    }
+    // A limit in the queue's own arguments is deliberate, so only a longer `timeout` of the program replaces it.
+    let declared = queue.and_then(|queue| u64::try_from(queue.number("x-consumer-timeout")?).ok());
+    limits.reader.keeps_deliveries
+        && declared.is_none_or(|millis| limits.reader.call_timeout > Some(Duration::from_millis(millis)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Declaration, Prefetch, is_turned_off, own_timeout};
+    use crate::source::Reader;
+
+    fn consumer(timeout: Option<u64>) -> Prefetch {
+        let call_timeout = timeout.map(Duration::from_secs);
+        Prefetch {
+            reader: Reader { keeps_deliveries: true, call_timeout, ..Reader::default() },
+            ..Prefetch::default()
+        }
+    }
+
+    #[test]
+    fn a_stream_or_a_plain_receive_keeps_the_timeout_of_the_broker() {
+        for queue in [None, Some(&Declaration::default())] {
+            let sources = [consumer(None), consumer(Some(1)), Prefetch::default()];
+            assert_eq!(sources.map(|limits| is_turned_off(queue, limits)), [true, true, false]);
+        }
+    }
+
+    #[test]
+    fn the_argument_of_a_queue_holds_unless_the_program_needs_longer_or_an_order() {
+        let arguments = [("x-consumer-timeout", 60_000)].into_iter().collect();
+        let queue = Declaration { arguments, ..Declaration::default() };
+        let sources =
+            [consumer(None), consumer(Some(60)), consumer(Some(61)), consumer(None).with_ordered(true)];
+        assert_eq!(sources.map(|limits| is_turned_off(Some(&queue), limits)), [false, false, true, true]);
+        assert_eq!(own_timeout(Some(&queue), consumer(None)), Some(60_000));
+        assert_eq!(own_timeout(Some(&queue), Prefetch::default()), None);
+    }
+}

@@ -1,0 +1,140 @@
+//! Checks the priority of a message against its queue before it is published. A driver adds only the look at that queue.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::published_priority;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::rabbitmq::facts::keyed::{check_priority, without_overtaking};
+use crate::drivers::rabbitmq::facts::priorities::{Levels, demanded_priority};
+use crate::drivers::shared::connecting::dialer::Dialer;
+use crate::drivers::shared::publishing::gate::{Gate, OnOutage, Route};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Message, is_reply_address};
+
+/// The time after which a queue is looked at again. Nothing tells a publisher that another program has replaced it.
+const TRUSTED_FOR: Duration = Duration::from_mins(1);
+
+/// That time for a queue that [is hidden](Sorting::is_hidden).
+const HIDDEN_TRUSTED_FOR: Duration = Duration::from_hours(1);
+
+/// What a driver has found out about the order of a queue.
+pub(crate) trait Sorting: Send + Sync {
+    /// Returns `None` if the broker does not reveal them to this user.
+    fn levels(&self) -> Option<Levels>;
+
+    fn is_keyed(&self) -> bool;
+
+    /// Returns true if the broker refuses a part of each look, and logs that.
+    fn is_hidden(&self) -> bool;
+}
+
+/// Remembers the queues to which this process has published a priority.
+pub(crate) struct PriorityGuard<S> {
+    dialer: Arc<Dialer>,
+    /// Lets concurrent messages share one look, and keep their order.
+    gate: Gate,
+    looks: Mutex<HashMap<String, Arc<Look<S>>>>,
+}
+
+struct Look<S> {
+    found: Arc<S>,
+    ended_at: Instant,
+    /// The number of connections that had been lost at its start. The broker may have been upgraded or wiped since.
+    losses: u64,
+}
+
+impl<S: Sorting> Look<S> {
+    fn is_current(&self, losses: u64) -> bool {
+        let time = if self.found.is_hidden() { HIDDEN_TRUSTED_FOR } else { TRUSTED_FOR };
+        self.losses == losses && SystemClock.now() < after(self.ended_at, time)
+    }
+
+    fn check(&self, queue: &str, message: &Message) -> Result<()> {
+        check_priority(queue, message, || self.found.is_keyed())?;
+        self.found.levels().map_or(Ok(()), |levels| levels.check(queue, message))
+    }
+}
+
+/// Returns true if the queue decides whether or how this message is published.
+pub(crate) fn needs_guard(queue: &str, message: &Message) -> bool {
+    published_priority(message).is_some()
+        && (demanded_priority(message).is_some() || message.key().is_some())
+        && !is_reply_address(queue)
+}
+
+impl<S: Sorting> PriorityGuard<S> {
+    pub(crate) fn new(dialer: Arc<Dialer>) -> Self {
+        Self { dialer, gate: Gate::default(), looks: Mutex::default() }
+    }
+
+    /// Calls `send`, unless the queue would not honour the priority of the message.
+    ///
+    /// `look` gets its last result for the queue. It is repeated during an outage, for up to `limit`.
+    pub(crate) async fn publish<T, L: Future<Output = Result<S>>, F: Future<Output = Result<T>>>(
+        &self,
+        queue: &str,
+        message: Message,
+        limit: Duration,
+        look: impl Fn(Option<Arc<S>>) -> L,
+        send: impl FnOnce(Message) -> F,
+    ) -> Result<T> {
+        let arrival = self.gate.arrive();
+        // An earlier look refuses nothing, because the user may just have repaired the queue.
+        let usable = || {
+            self.last_look(queue).filter(|last| {
+                last.is_current(self.dialer.lost_connections())
+                    && (arrival.time <= last.ended_at || last.check(queue, &message).is_ok())
+            })
+        };
+        let prepare = || async {
+            match usable() {
+                Some(last) => Ok(last),
+                None => self.look_again(queue, &look).await,
+            }
+        };
+        let route = Route { line: queue, is_connected: &|| usable().is_some(), on_outage: OnOutage::Wait };
+        let (last, turn) = self.gate.pass(arrival, after(arrival.time, limit), route, prepare).await?;
+        last.check(queue, &message)?;
+        let message =
+            if last.found.is_keyed() { without_overtaking(message.clone()) } else { message.clone() };
+        turn.send(pin!(send(message))).await
+    }
+
+    /// Makes the next message look at a queue that this process has changed.
+    pub(crate) fn forget(&self, queue: &str) {
+        self.looks.lock().remove(queue);
+    }
+
+    fn last_look(&self, queue: &str) -> Option<Arc<Look<S>>> {
+        self.looks.lock().get(queue).cloned()
+    }
+
+    async fn look_again<L: Future<Output = Result<S>>>(
+        &self,
+        queue: &str,
+        look: impl Fn(Option<Arc<S>>) -> L,
+    ) -> Result<Arc<Look<S>>> {
+        let losses = self.dialer.lost_connections();
+        let previous = self.last_look(queue).map(|last| Arc::clone(&last.found));
+        let found = look(previous).await.map_err(|error| match error.kind() {
+            // A connect does not find a virtual host.
+            ErrorKind::NotFound if error.operation() != "connect" => {
+                Error::new(ErrorKind::Unroutable, "publish").with_context("queue", queue)
+            }
+            _ => error,
+        })?;
+        let new = Arc::new(Look { found: Arc::new(found), ended_at: SystemClock.now(), losses });
+        let mut looks = self.looks.lock();
+        // A sweep before each growth costs no more than the growth.
+        if looks.len() == looks.capacity() {
+            looks.retain(|_, last| last.is_current(losses));
+        }
+        looks.insert(queue.to_owned(), Arc::clone(&new));
+        Ok(new)
+    }
+}

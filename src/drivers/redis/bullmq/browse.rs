@@ -1,0 +1,117 @@
+//! Finds queues, and reads and changes their jobs without a lock.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+
+use super::message::{Failure, Stored};
+use super::queue::{Part, Queue};
+use super::scripts;
+use crate::broker::{self, Change, Key, ListedQueue, Visitor};
+use crate::clock::{Clock, SystemClock};
+use crate::drivers::redis::client::connection::Connection;
+use crate::error::Result;
+use crate::message::Message;
+
+/// The number of jobs that one script reads or changes.
+const PAGE: usize = 100;
+
+/// The id of a job, and its time in the reply of `list.lua` or `active.lua`.
+type Listed = (Bytes, Option<u64>);
+
+pub(super) async fn list(
+    connection: &Connection,
+    prefix: &str,
+    in_cluster: bool,
+) -> Result<Vec<ListedQueue>> {
+    let literal: String = prefix.chars().flat_map(|character| ['\\', character]).collect();
+    let keys = connection.search("hash", &format!("{literal}:*:meta"), in_cluster).await?;
+    let names =
+        keys.iter().filter_map(|key| key.strip_prefix(prefix)?.strip_prefix(':')?.strip_suffix(":meta"));
+    // A name with a colon belongs to a longer prefix, or to a job with the id `meta`.
+    Ok(names.filter(|name| !name.contains(':')).map(ListedQueue::new).collect())
+}
+
+pub(super) async fn age_of_oldest(queue: &Queue) -> Result<Option<Duration>> {
+    if queue.part == Part::Failed {
+        return Ok(None);
+    }
+    let age: Option<u64> = queue.run("stats", &queue.script(&scripts::OLDEST)).await?;
+    Ok(age.map(Duration::from_millis))
+}
+
+pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result<()> {
+    let is_delayed = visitor.part() == broker::Part::Delayed;
+    let is_in_flight = visitor.part() == broker::Part::InFlight;
+    if queue.part == Part::All {
+        let mut list = queue.script(if is_in_flight { &scripts::ACTIVE } else { &scripts::LIST });
+        list.arg(visitor.left().clamp(1, u32::MAX as usize)).arg(is_delayed);
+        return read(queue, &queue.ask::<Vec<Listed>>("browse", &list).await?, &mut visitor).await;
+    }
+    if is_delayed || is_in_flight {
+        return Ok(());
+    }
+    let mut score = None;
+    loop {
+        let ids;
+        (ids, score) = queue.failed_after("browse", score).await?;
+        let ids = Vec::from_iter(ids.into_iter().map(|id| (id, None)));
+        read(queue, &ids, &mut visitor).await?;
+        if ids.is_empty() || visitor.wanted() == 0 {
+            return Ok(());
+        }
+    }
+}
+
+async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'_>) -> Result<()> {
+    while let Some(page @ [_, ..]) = listed.split_off(..visitor.wanted().min(PAGE).min(listed.len())) {
+        let mut browse = queue.script(&scripts::BROWSE);
+        page.iter().for_each(|(id, _)| _ = browse.arg(&id[..]));
+        let jobs: Vec<(Stored, Failure)> = queue.run("browse", &browse).await?;
+        for ((job, failure), (_, due)) in jobs.into_iter().zip(page) {
+            if queue.part == Part::Failed {
+                visitor.visit(job.into_letter(&failure, queue, "".into()).0);
+            } else if job.exists() && visitor.part() == broker::Part::InFlight {
+                let since = due.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
+                visitor.visit_at(job.into_message(queue, "".into()).0, Key::InFlight(since));
+            } else if job.exists() {
+                let (key, (message, _)) = (key(&job, *due), job.into_message(queue, "".into()));
+                // A promoted job keeps the delay in its options, and has no record of its promotion.
+                let ready_at = message.ready_at().filter(|time| *time <= SystemClock.wall());
+                let message = if due.is_some() {
+                    message.with_ready_at_millis(*due)
+                } else {
+                    message.with_ready_at(ready_at)
+                };
+                visitor.visit_at(failure.reason().into_iter().fold(message, Message::with_last_error), key);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn key(job: &Stored, due: Option<u64>) -> Key {
+    match (&job.scheduler, due) {
+        (_, Some(0)) => Key::Fixed(
+            "a flow parent cannot be changed while it waits for its children; finish or delete the children first",
+        ),
+        // Taking that job plans the next one, so its deletion would end the schedule.
+        (Some(_), _) if job.is_first_attempt() => Key::Fixed(
+            "windlass does not change the next job of a job scheduler; edit or remove the scheduler in BullMQ",
+        ),
+        // A later job can have the same custom id.
+        _ => Key::Text([format!("{} ", job.added_at.unwrap_or(0)).as_bytes(), &job.id].concat().into()),
+    }
+}
+
+pub(super) async fn change(queue: &Queue, change: Change, keys: &[Key]) -> Result<u64> {
+    let mut changed = 0;
+    for page in keys.chunks(PAGE) {
+        let mut script = queue.script(&scripts::CHANGE);
+        script.arg(change == Change::RunNow);
+        page.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
+        changed += queue.ask::<u64>("change messages", &script).await?;
+    }
+    Ok(changed)
+}

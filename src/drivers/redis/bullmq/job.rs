@@ -1,0 +1,183 @@
+//! A received job, as its handler sees it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use redis::cmd;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::failure::Stack;
+use super::queue::Queue;
+use super::{scripts, unicode};
+use crate::clock::backoff::RetryRule;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::precompiled::Precompiled;
+use crate::source::Cause;
+
+/// The header of a message that stands for the name of its job. Without it, a published job has the name `default`.
+///
+/// ```
+/// let message = windlass::Message::new("{}").with_header(windlass::bullmq::NAME, "welcome");
+/// ```
+pub const NAME: &str = Message::JOB_NAME;
+
+/// Returns the [name](NAME) of the job. Empty for a message without one.
+pub fn job_name(message: &Message) -> &str {
+    message.headers().get(NAME).and_then(|name| name.as_str()).unwrap_or_default()
+}
+
+/// The [metadata](Message::metadata) of a received message. A handler uses it to report back to BullMQ.
+///
+/// ```
+/// use windlass::bullmq::Job;
+/// use windlass::{Context, HandlerError};
+///
+/// async fn resize(widths: Vec<u32>, context: Context) -> Result<(), HandlerError> {
+///     if let Some(job) = context.message().metadata::<Job>() {
+///         job.set_result(&widths.len()).map_err(HandlerError::terminal)?;
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Clone)]
+pub struct Job(pub(super) Arc<Lease>);
+
+/// One delivery of a job.
+pub(super) struct Lease {
+    pub(super) queue: Arc<Queue>,
+    /// The id, unchanged even if it is not UTF-8.
+    pub(super) id: Bytes,
+    pub(super) text_id: String,
+    /// The value of the lock. Each fetch has another one. Empty for a job that was only browsed.
+    pub(super) token: Arc<str>,
+    /// The number of this attempt, counted from 1.
+    pub(super) attempt: u32,
+    /// All options, as JSON.
+    pub(super) options: Option<Bytes>,
+    /// The options `attempts` and `backoff`.
+    pub(super) rule: Option<RetryRule>,
+    /// The name of a custom backoff.
+    pub(super) strategy: Option<String>,
+    pub(super) stack: Stack,
+    pub(super) notes: Mutex<Notes>,
+}
+
+/// The results of a delivery, for its settlement.
+#[derive(Default)]
+pub(super) struct Notes {
+    /// The return value, as JSON.
+    pub(super) result: Option<String>,
+    /// The cause of a retry.
+    pub(super) failure: Option<Cause>,
+    /// The attempts and the cause of a dead letter.
+    pub(super) dead_letter: Option<(u32, Cause)>,
+    /// True if a failed job was republished, so that its ack must do nothing.
+    pub(super) is_settled: bool,
+    pub(super) waiting: Option<Waiting>,
+}
+
+/// A retry that waits in the consumer, while its job stays active.
+#[derive(Clone, Copy)]
+pub(super) struct Waiting {
+    /// The new value of `attemptsMade`.
+    pub(super) attempts: u32,
+    /// The end of the delay, in milliseconds since the Unix epoch.
+    pub(super) due: u64,
+}
+
+impl Job {
+    /// Returns the id in BullMQ. It is also the id of the message, unless windlass has published that.
+    pub fn id(&self) -> &str {
+        &self.0.text_id
+    }
+
+    /// Sets the return value, which is stored when the message is acked. Default: `null`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the value cannot be written as JSON.
+    pub fn set_result(&self, value: &impl Serialize) -> Result<()> {
+        self.notes().result = Some(to_json("set result", value)?);
+        Ok(())
+    }
+
+    /// Stores the progress, such as a percentage, and emits the event `progress`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the value cannot be written as JSON, `Stale` if the delivery has ended, and the errors of Redis.
+    pub async fn set_progress(&self, value: &(impl Serialize + Sync)) -> Result<()> {
+        self.store("progress", "set progress", &to_json("set progress", value)?).await
+    }
+
+    /// Adds a line to the log of the job.
+    ///
+    /// # Errors
+    ///
+    /// `Stale` if the delivery has ended, and the errors of Redis.
+    pub async fn log(&self, line: &str) -> Result<()> {
+        self.store("log", "add to log", line).await
+    }
+
+    /// Returns the return values of the completed children in a flow, by their keys, such as `bull:steps:7`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a value is no `T`, and the errors of Redis.
+    pub async fn results_of_children<T: DeserializeOwned>(&self) -> Result<BTreeMap<String, T>> {
+        const OPERATION: &str = "read results of children";
+        let results = self.read_results(OPERATION).await?;
+        let decode = |(child, result): (String, Bytes)| match unicode::parse(&result) {
+            Ok(result) => Ok((child, result)),
+            Err(error) => Err(Error::new(ErrorKind::Invalid, OPERATION)
+                .with_message(
+                    "a child's return value does not match the requested type; use `serde_json::Value` to \
+                     read any value",
+                )
+                .with_context("child", child)
+                .with_source(error)),
+        };
+        results.into_iter().map(decode).collect()
+    }
+
+    #[inline(never)]
+    fn read_results(&self, operation: &'static str) -> Precompiled<'_, Result<BTreeMap<String, Bytes>>> {
+        let queue = &self.0.queue;
+        let key = queue.key(&format!("{}:processed", self.id()));
+        Box::pin(async move { queue.run(operation, cmd("HGETALL").arg(key)).await })
+    }
+
+    #[inline(never)]
+    fn store<'a>(
+        &'a self,
+        kind: &'a str,
+        operation: &'static str,
+        text: &'a str,
+    ) -> Precompiled<'a, Result<()>> {
+        Box::pin(async move {
+            let Lease { queue, id, token, .. } = &*self.0;
+            let mut note = queue.script(&scripts::NOTE);
+            note.arg(kind).arg(&id[..]).arg(&**token).arg(text);
+            queue.outcome(operation, &queue.run::<String>(operation, &note).await?)
+        })
+    }
+
+    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.0.notes.lock()
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job").field("id", &self.id()).finish_non_exhaustive()
+    }
+}
+
+fn to_json(operation: &'static str, value: &impl Serialize) -> Result<String> {
+    serde_json::to_string(value).map_err(|error| Error::new(ErrorKind::Invalid, operation).with_source(error))
+}

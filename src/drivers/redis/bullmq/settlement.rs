@@ -1,0 +1,184 @@
+//! Settles active jobs with `settle.lua`.
+
+use std::mem::replace;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use redis::Cmd;
+use serde_json::json;
+
+use super::failure::reason;
+use super::job::{Job, Lease, Waiting};
+use super::queue::Queue;
+use super::retries::next_delay;
+use super::{BATCH, LOG, scripts};
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::redis::client::lua::milliseconds;
+use crate::engine::{Action, log};
+use crate::error::Result;
+use crate::source::{Cause, DeadLetter};
+
+/// An action of the script. `attempts` is the new value of `attemptsMade`.
+enum Step {
+    Complete,
+    Extend,
+    Requeue,
+    Retry { attempts: u32, delay: Duration, cause: Option<Cause> },
+    Fail { attempts: u32, cause: Cause },
+}
+
+impl Step {
+    fn of(job: &Job, action: &Action) -> Self {
+        // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same step.
+        let letter = match action {
+            Action::DeadLetter(letter) => Some(DeadLetter::attempts_and_cause(letter)),
+            Action::Retry { message, .. } => {
+                DeadLetter::pending(message).as_ref().map(DeadLetter::attempts_and_cause)
+            }
+            // A discarded job fails, too. Otherwise, its parent and the listeners of events would take it for a success.
+            Action::Remove => job.notes().dead_letter.clone(),
+            _ => None,
+        };
+        match (action, letter) {
+            (_, Some((attempts, cause))) => Self::Fail { attempts, cause },
+            (Action::Retry { message, delay }, _) => Self::Retry {
+                attempts: message.attempt() - 1,
+                delay: *delay,
+                cause: job.notes().failure.clone(),
+            },
+            (Action::Remove, _) => Self::Complete,
+            (Action::Extend, _) => Self::Extend,
+            (Action::Requeue | Action::DeadLetter(_), _) => Self::Requeue,
+        }
+    }
+
+    /// Returns the step for a parent that could not complete. `None` for any other reply.
+    ///
+    /// As in Node, the attempt has failed. Only an unfinished child is worth another one.
+    fn for_blocked_parent(job: &Job, reply: &str) -> Option<Self> {
+        let (id, attempts) = (job.id(), job.0.attempt);
+        let delay = match reply {
+            "unfinished child" => job.0.rule.and_then(|rule| next_delay(rule, attempts, id)),
+            "failed child" => None,
+            _ => return None,
+        };
+        let text =
+            format!("job {id} cannot complete, because one of its child jobs is unfinished or has failed");
+        let cause = Cause::new("failed").with_detail(text);
+        Some(match delay {
+            Some(delay) => Self::Retry { attempts, delay, cause: Some(cause) },
+            None => Self::Fail { attempts, cause },
+        })
+    }
+
+    /// Adds the name and the fields of the action.
+    fn write(&self, script: &mut Cmd, job: &Job) {
+        let Lease { attempt, stack, queue, .. } = &*job.0;
+        match self {
+            Self::Complete => {
+                script.arg("complete").arg(attempt).arg(job.notes().result.as_deref().unwrap_or("null"))
+            }
+            Self::Extend => write_waiting(script.arg("extend"), job),
+            Self::Requeue => write_waiting(script.arg("requeue"), job),
+            Self::Retry { attempts, delay, cause } => {
+                let (reason, stack) =
+                    cause.as_ref().map(|cause| (reason(cause), stack.with(cause))).unwrap_or_default();
+                script
+                    .arg("retry")
+                    .arg(attempts)
+                    .arg(milliseconds(LONGEST_WAIT.min(*delay)))
+                    .arg(reason)
+                    .arg(stack)
+            }
+            Self::Fail { attempts, cause } => {
+                let mut record = json!({ "code": cause.code(), "detail": cause.detail() });
+                if let Some(kind) = cause.kind() {
+                    record["kind"] = kind.into();
+                }
+                let record = record.to_string();
+                script.arg("fail").arg(attempts).arg(reason(cause)).arg(stack.with(cause)).arg(record);
+                script.arg(queue.removes_failed_jobs)
+            }
+        };
+    }
+}
+
+fn write_waiting<'a>(script: &'a mut Cmd, job: &Job) -> &'a mut Cmd {
+    match job.notes().waiting {
+        Some(Waiting { attempts, due }) => script.arg(attempts).arg(due),
+        None => script.arg("").arg(""),
+    }
+}
+
+/// Returns a result for each job. `keep_completed` is the default for `removeOnComplete`.
+pub(super) async fn settle(
+    queue: &Queue,
+    keep_completed: Option<u32>,
+    batch: &[(Job, Action)],
+) -> Result<Vec<Result<()>>> {
+    // Requeued jobs go to the front, so they keep their order if the last ones start.
+    let parts = batch.chunks(BATCH).rev().map(|part| settle_part(queue, keep_completed, part));
+    Ok(try_join_all(parts).await?.into_iter().rev().flatten().collect())
+}
+
+async fn settle_part(
+    queue: &Queue,
+    keep_completed: Option<u32>,
+    part: &[(Job, Action)],
+) -> Result<Vec<Result<()>>> {
+    let steps: Vec<_> = part.iter().map(|(job, action)| (job, Step::of(job, action))).collect();
+    let replies = run(queue, keep_completed, &steps).await?;
+    let (mut results, mut blocked, mut places) = (Vec::with_capacity(part.len()), Vec::new(), Vec::new());
+    for (((job, action), (_, step)), reply) in part.iter().zip(&steps).zip(&replies) {
+        if let Some(step) = Step::for_blocked_parent(job, reply) {
+            blocked.push((job, step));
+            places.push(results.len());
+            results.push(Ok(()));
+        } else {
+            let result = queue.outcome("settle", reply);
+            // The engine and the consumer see only a retry.
+            if let (Action::Retry { message, .. }, Step::Fail { .. }, Ok(())) = (action, step, &result) {
+                log::moved(&queue.name, &queue.dead_letter_destination(), message);
+            }
+            results.push(result);
+        }
+    }
+    if blocked.is_empty() {
+        return Ok(results);
+    }
+    // The other jobs are settled, so an error concerns only these.
+    match run(queue, keep_completed, &blocked).await {
+        Ok(replies) => {
+            for ((at, (job, step)), reply) in places.into_iter().zip(&blocked).zip(replies) {
+                results[at] = queue.outcome("settle", &reply).inspect(|()| report_blocked(queue, job, step));
+            }
+        }
+        Err(error) => places.into_iter().for_each(|at| results[at] = Err(error.clone())),
+    }
+    Ok(results)
+}
+
+fn report_blocked(queue: &Queue, job: &Job, step: &Step) {
+    let id = job.id();
+    if let Step::Fail { attempts, cause } = step {
+        return log::dead_lettered(&queue.name, &queue.dead_letter_destination(), id, *attempts, cause);
+    }
+    tracing::warn!(
+        target: LOG, queue = queue.name, id,
+        "a parent job was acked before all its child jobs had finished, so it cannot complete yet and will \
+         be retried"
+    );
+}
+
+async fn run(queue: &Queue, keep_completed: Option<u32>, steps: &[(&Job, Step)]) -> Result<Vec<String>> {
+    let (mut script, mut last_token) = (queue.script(&scripts::SETTLE), "");
+    script.arg(milliseconds(queue.lease));
+    script.arg(keep_completed.map(|count| count.to_string()).unwrap_or_default());
+    for (job, step) in steps {
+        // The jobs of one fetch share their token, which is as long as all other arguments of an ack.
+        let token = &*job.0.token;
+        script.arg(&job.0.id[..]).arg(if replace(&mut last_token, token) == token { "" } else { token });
+        step.write(&mut script, job);
+    }
+    queue.run("settle", &script).await
+}

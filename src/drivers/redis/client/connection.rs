@@ -1,0 +1,363 @@
+//! Sends each command to the server that has its key, and connects again after a loss.
+//!
+//! The cluster client of the crate `redis` repeats a command whose reply was lost, which would duplicate a message. Each
+//! command here has one slot, so following the redirections of the servers is enough.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use redis::cluster_routing::Slot;
+use redis::{Cmd, FromRedisValue};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::errors::Reply;
+use super::order::Turn;
+use super::servers::Servers;
+use super::session::{LIMIT, Request, Session};
+use crate::clock::backoff::Backoff;
+use crate::clock::{Clock, SystemClock};
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::drivers::shared::connecting::reconnect::{self, Reconnecting};
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::Address;
+
+/// The limit for the redirections and repetitions of a command, and the pauses between them. They add up to about 3 s.
+const MAX_DETOURS: u32 = 20;
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
+
+/// The shortest time between two changes of the server while a cluster is down.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A session whose events are reported.
+pub(crate) struct Link {
+    pub(crate) session: Session,
+    pub(crate) watch: Watch,
+    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of `silence`.
+    pub(super) replaced: CancellationToken,
+    /// Cancelled when any link to this server of a cluster has timed out.
+    silence: CancellationToken,
+    servers: Arc<Servers>,
+    /// The shortest time in which a command was answered.
+    round_trip: Mutex<Option<Duration>>,
+    _monitor: AbortOnDropHandle<()>,
+}
+
+impl Link {
+    async fn open(servers: Arc<Servers>, host: Option<Address>, purpose: &'static str) -> Result<Self> {
+        let session = servers.connect(host).await?;
+        let watch = servers.dialer.connected(purpose, &session.host);
+        let (ended, host, reporter) = (session.ended.clone(), session.host.clone(), watch.clone());
+        let silence = servers.silence(&host);
+        let replaced = silence.child_token();
+        let (replacement, all) = (replaced.clone(), Arc::clone(&servers));
+        let monitor = tokio::spawn(async move {
+            if ended.run_until_cancelled(Box::pin(all.failover(&host))).await.is_none() {
+                return reporter.lose(closed());
+            }
+            reporter.lose(closed().with_message("a Sentinel reported a new primary"));
+            replacement.cancel();
+        });
+        Ok(Self {
+            session,
+            watch,
+            replaced,
+            silence,
+            servers,
+            round_trip: Mutex::default(),
+            _monitor: AbortOnDropHandle::new(monitor),
+        })
+    }
+
+    /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
+    /// wait for their own time limits, one after the other, long after a replica has taken over.
+    fn leave_silent_server(&self) {
+        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.silence.is_cancelled() {
+            self.servers.pass_over(&self.session.host);
+            self.silence.cancel();
+        }
+    }
+
+    pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
+        let sent_at = SystemClock.now();
+        let reply = self.session.send(request).await.inspect_err(|error| self.note(error, request.limit))?;
+        let took = SystemClock.now() - sent_at;
+        let mut round_trip = self.round_trip.lock();
+        *round_trip = Some(round_trip.map_or(took, |shortest| shortest.min(took)));
+        Ok(reply)
+    }
+
+    fn has_run_a_command(&self) -> bool {
+        self.round_trip.lock().is_some()
+    }
+
+    /// See [`Session::send_all`].
+    #[cfg(feature = "redis")]
+    pub(crate) async fn send_all<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        commands: &redis::Pipeline,
+    ) -> Result<T> {
+        self.session.send_all(operation, commands).await.inspect_err(|error| self.note(error, LIMIT))
+    }
+
+    /// Gives up the link if an error shows that it no longer works. `limit` is the timeout of the failed command.
+    fn note(&self, error: &Error, limit: Duration) {
+        // A shorter limit is the choice of a publisher, and says little about the server.
+        if error.kind() == ErrorKind::Timeout && limit >= LIMIT {
+            self.leave_silent_server();
+        }
+        // A token can expire.
+        if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) {
+            self.watch.lose(error.clone());
+        }
+    }
+}
+
+fn closed() -> Error {
+    Error::new(ErrorKind::Disconnected, "read").with_message("the socket was closed")
+}
+
+impl reconnect::Link for Link {
+    fn is_usable(&self) -> bool {
+        !self.watch.has_ended() && self.session.is_open() && !self.silence.is_cancelled()
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // The link can be replaced before its monitor has seen the end.
+        if self.session.ended.is_cancelled() {
+            self.watch.lose(closed());
+        } else if self.silence.is_cancelled() {
+            self.watch.lose(closed().with_message(
+                "another connection to the same server timed out, so windlass closed this one too",
+            ));
+        } else {
+            self.watch.end();
+        }
+    }
+}
+
+type Node = Arc<Reconnecting<Link>>;
+
+/// The servers of a cluster to which commands were redirected.
+#[derive(Default)]
+struct Routes {
+    by_host: HashMap<String, Node>,
+    by_slot: HashMap<Slot, Node>,
+    /// The last time at which a server was left because it reported that the cluster is down.
+    left_at: Option<Instant>,
+}
+
+/// A connection to a server, or to each needed server of a cluster. It opens at its first use.
+pub(crate) struct Connection {
+    pub(super) servers: Arc<Servers>,
+    purpose: &'static str,
+    /// Receives the commands that have no working route.
+    pub(crate) first: Node,
+    routes: Mutex<Routes>,
+}
+
+impl Connection {
+    pub(crate) fn new(servers: &Arc<Servers>, purpose: &'static str) -> Arc<Self> {
+        let first = node(servers, None, purpose);
+        Arc::new(Self { servers: Arc::clone(servers), purpose, first, routes: Mutex::default() })
+    }
+
+    /// Returns a further connection, which starts at the present server of a key.
+    #[cfg(feature = "redis")]
+    pub(crate) fn sibling(&self, key: &str, purpose: &'static str) -> Arc<Self> {
+        let host = self.routed_link(key).map(|link| link.session.host.clone());
+        let first = node(&self.servers, host, purpose);
+        Arc::new(Self { servers: Arc::clone(&self.servers), purpose, first, routes: Mutex::default() })
+    }
+
+    fn routes(&self) -> MutexGuard<'_, Routes> {
+        self.routes.lock()
+    }
+
+    /// Returns the number of connections that the broker has lost so far.
+    pub(crate) fn lost_connections(&self) -> u64 {
+        self.servers.dialer.lost_connections()
+    }
+
+    fn routed_link(&self, key: &str) -> Option<Arc<Link>> {
+        self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current())
+    }
+
+    /// Returns the round trip to the server of a key, once that has answered on its present connection.
+    #[cfg(feature = "redis")]
+    pub(crate) fn round_trip(&self, key: &str) -> Option<Duration> {
+        let link = self.routed_link(key).or_else(|| self.first.current())?;
+        *link.round_trip.lock()
+    }
+
+    /// Returns the link on which to try a key. Connects if necessary.
+    pub(crate) async fn link(&self, key: &str) -> Result<Arc<Link>> {
+        match self.routed_link(key) {
+            Some(link) => Ok(link),
+            None => self.first.get().await,
+        }
+    }
+
+    /// Returns true if the server of a key is connected, and is known to run commands.
+    pub(crate) fn is_ready(&self, key: &str) -> bool {
+        let link = self.routes().by_slot.get(&Slot::for_key(key)).unwrap_or(&self.first).current();
+        link.is_some_and(|link| link.has_run_a_command())
+    }
+
+    /// Like [`link`](Self::link), but fails while the server of the key cannot run commands.
+    pub(crate) async fn ready_link(&self, key: &str) -> Result<Arc<Link>> {
+        if !self.is_ready(key) {
+            Box::pin(self.probe(key)).await?;
+        }
+        self.link(key).await
+    }
+
+    /// Asks about a key. A restarted server accepts connections while it loads its data, and a cluster redirects to a dead
+    /// primary until its failover. Publishes that found this out by themselves could not be repeated in their order.
+    async fn probe(&self, key: &str) -> Result<()> {
+        let is_unready = |reply: &Reply| reply.is_occupied() || reply.has(&["CLUSTERDOWN"]);
+        match self.run::<redis::Value>("connect", key, redis::cmd("EXISTS").arg(key)).await {
+            // The user may lack the permission.
+            Err(error)
+                if error.kind() == ErrorKind::Refused && !Reply::of(&error).is_some_and(is_unready) => {}
+            answer => drop(answer?),
+        }
+        // No redirection replaces the route if the first server has taken over.
+        if self.routed_link(key).is_none() {
+            self.routes().by_slot.remove(&Slot::for_key(key));
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn run<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        key: &str,
+        command: &Cmd,
+    ) -> Result<T> {
+        self.send(self.link(key).await?, key, Request::new(operation, command)).await
+    }
+
+    /// Refuses an argument of `size` bytes if the server of `key` reports a lower limit.
+    pub(crate) async fn check_argument(&self, operation: &'static str, key: &str, size: usize) -> Result<()> {
+        let limit = &self.servers.argument_limit;
+        if limit.allows(size) {
+            return Ok(());
+        }
+        Box::pin(async { limit.check(operation, &*self.link(key).await?, size).await }).await
+    }
+
+    /// Returns an error unless a server answers. A missing permission is an answer.
+    pub(crate) async fn ping(&self) -> Result<()> {
+        match self.run::<()>("check health", "", &redis::cmd("PING")).await {
+            Err(error) if super::errors::is_denial(&error) => Ok(()),
+            answer => answer,
+        }
+    }
+
+    /// Returns the digest that can replace the script of a command.
+    pub(super) fn digest(&self, command: &Cmd) -> Option<&str> {
+        self.servers.digests.get()?.of(command)
+    }
+
+    /// Sends a command, and follows the redirections of a cluster.
+    pub(crate) async fn send<T: FromRedisValue>(
+        &self,
+        link: Arc<Link>,
+        key: &str,
+        request: Request<'_>,
+    ) -> Result<T> {
+        self.follow(link, key, request, None).await.map(|(reply, _)| reply)
+    }
+
+    /// Like [`send`](Self::send), and also returns the link on which the command has run.
+    pub(super) async fn follow<T: FromRedisValue>(
+        &self,
+        mut link: Arc<Link>,
+        key: &str,
+        request: Request<'_>,
+        turn: Option<&Turn<'_>>,
+    ) -> Result<(T, Arc<Link>)> {
+        let mut request = Request { digest: self.digest(request.command), ..request };
+        for detour in 0..MAX_DETOURS {
+            if let Some(turn) = turn {
+                turn.wait(&link).await;
+            }
+            let error = match link.send(request).await {
+                Ok(reply) => return Ok((reply, link)),
+                Err(error) => error,
+            };
+            let words: Vec<_> = Reply::of(&error).map_or("", Reply::text).split(' ').collect();
+            match words[..] {
+                [code @ ("MOVED" | "ASK"), _, target] => {
+                    let host = address(target, &link.session.host).ok_or_else(|| error.clone())?;
+                    request.asking = code == "ASK";
+                    link = self.redirect(host, key, request.asking).get().await?;
+                }
+                // The slot is being moved.
+                ["TRYAGAIN", ..] if request.waits_for_move => {}
+                // A server that is cut off from its cluster cannot name the right one.
+                ["CLUSTERDOWN", ..] if self.may_leave() => {
+                    self.servers.pass_over(&link.session.host);
+                    link.watch.lose(error.clone());
+                    return Err(error);
+                }
+                _ => return Err(error),
+            }
+            if detour > 0 {
+                SystemClock.sleep(PAUSES.delay(detour, 0)).await;
+            }
+        }
+        Ok((link.send(request).await?, link))
+    }
+
+    /// Returns true once in each [`CHANGE_INTERVAL`]. If the whole cluster is down, no other server is better.
+    fn may_leave(&self) -> bool {
+        let (mut routes, now) = (self.routes(), SystemClock.now());
+        let is_due = routes.left_at.is_none_or(|time| now - time >= CHANGE_INTERVAL);
+        if is_due {
+            routes.left_at = Some(now);
+        }
+        is_due
+    }
+
+    fn redirect(&self, host: Address, key: &str, only_once: bool) -> Node {
+        let target = self.node_at(host);
+        if !only_once {
+            self.routes().by_slot.insert(Slot::for_key(key), Arc::clone(&target));
+        }
+        target
+    }
+
+    pub(super) fn node_at(&self, host: Address) -> Node {
+        self.servers.add(host.clone());
+        let mut routes = self.routes();
+        let known = routes.by_host.entry(host.to_string());
+        Arc::clone(known.or_insert_with(|| node(&self.servers, Some(host), self.purpose)))
+    }
+
+    pub(crate) fn close(&self) {
+        let routes = std::mem::take(&mut *self.routes());
+        for node in routes.by_host.values().chain([&self.first]) {
+            node.close();
+        }
+    }
+}
+
+fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) -> Node {
+    let all = Arc::clone(servers);
+    Arc::new(Reconnecting::new(&servers.dialer, move || Link::open(Arc::clone(&all), host.clone(), purpose)))
+}
+
+/// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
+pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
+    let (name, port) = text.rsplit_once(':')?;
+    let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
+    Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
+}

@@ -1,0 +1,183 @@
+//! Finds a server that accepts writes, directly or through Sentinels, and logs in.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Mutex, MutexGuard};
+use redis::{Value, cmd};
+use tokio_util::sync::CancellationToken;
+
+use super::argument_limit::ArgumentLimit;
+use super::connection::address;
+use super::digest::Digests;
+use super::errors::optional;
+use super::options::Options;
+use super::session::{LIMIT, Session};
+use crate::clock::{SystemClock, within};
+use crate::drivers::shared::connecting::dialer::{Dialer, Log};
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::connection::Credentials;
+use crate::network::tls::Encryption;
+use crate::network::url::Address;
+
+/// The servers of one broker.
+pub(crate) struct Servers {
+    pub(crate) options: Options,
+    pub(crate) dialer: Arc<Dialer>,
+    /// Set by the first connection.
+    pub(super) digests: OnceLock<Digests>,
+    pub(super) in_cluster: AtomicBool,
+    pub(super) argument_limit: ArgumentLimit,
+    /// The hosts of the URL, and the other known servers of a cluster.
+    hosts: Mutex<Vec<Address>>,
+    /// The host names that the servers of a cluster announce, by their addresses.
+    names: Mutex<HashMap<String, String>>,
+    /// The tokens of [`silence`](Self::silence), by the addresses of their servers.
+    silences: Mutex<HashMap<String, CancellationToken>>,
+    /// The index of the Sentinel to ask first.
+    pub(super) first_sentinel: AtomicUsize,
+}
+
+/// The login and the certificates for one attempt to connect.
+pub(super) struct Access {
+    pub(super) login: Credentials,
+    pub(super) encryption: Option<Encryption>,
+}
+
+impl Servers {
+    pub(crate) fn new(options: Options, log: Log) -> Arc<Self> {
+        let dialer = Dialer::new(&options.endpoint, log);
+        Arc::new(Self {
+            hosts: Mutex::new(options.hosts.clone()),
+            names: Mutex::default(),
+            silences: Mutex::default(),
+            first_sentinel: AtomicUsize::new(0),
+            options,
+            dialer,
+            digests: OnceLock::new(),
+            in_cluster: AtomicBool::new(false),
+            argument_limit: ArgumentLimit::unknown(),
+        })
+    }
+
+    fn hosts(&self) -> MutexGuard<'_, Vec<Address>> {
+        self.hosts.lock()
+    }
+
+    /// Remembers a server of the cluster, for the time when those in the URL fail.
+    pub(crate) fn add(&self, host: Address) {
+        let mut hosts = self.hosts();
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+
+    fn names(&self) -> MutexGuard<'_, HashMap<String, String>> {
+        self.names.lock()
+    }
+
+    /// Remembers the servers in a reply to `CLUSTER NODES`.
+    pub(super) fn learn(&self, nodes: &str, sender: &Address) {
+        // The second field is `10.0.0.1:6379@16379`, and continues with `,name` if the server announces one.
+        for field in nodes.lines().filter_map(|line| line.split(' ').nth(1)) {
+            let Some(host) = field.split('@').next().and_then(|text| address(text, sender)) else { continue };
+            if let Some(name) = field.split(',').nth(1).filter(|name| !name.is_empty()) {
+                self.names().insert(host.to_string(), name.to_owned());
+            }
+            self.add(host);
+        }
+    }
+
+    /// Starts the next attempt to connect with another server than this one.
+    pub(crate) fn pass_over(&self, host: &Address) {
+        self.dialer.pass_over(&self.hosts(), host);
+    }
+
+    /// Returns the token that the links to a server share, until one of them finds it silent.
+    pub(super) fn silence(&self, host: &Address) -> CancellationToken {
+        let mut silences = self.silences.lock();
+        silences.retain(|_, token| !token.is_cancelled());
+        silences.entry(host.to_string()).or_default().clone()
+    }
+
+    pub(super) async fn access(&self) -> Result<Access> {
+        let Options { endpoint, trust, .. } = &self.options;
+        let encryption = endpoint.tls.as_ref().map(|tls| Encryption::load(tls, *trust)).transpose()?;
+        Ok(Access { login: endpoint.login().await?, encryption })
+    }
+
+    /// Connects to this server of a cluster, or else to the first one that works.
+    pub(crate) async fn connect(&self, host: Option<Address>) -> Result<Session> {
+        let access = self.access().await?;
+        if let Some(host) = host {
+            let opened = within(&SystemClock, LIMIT, self.open(host.clone(), &access)).await;
+            let opened = opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect")));
+            return opened.map_err(|error| error.with_context("host", host.to_string()));
+        }
+        if self.options.sentinel.is_some() {
+            return self.race_sentinels(|host| self.reach(host, &access)).await;
+        }
+        let hosts = self.hosts().clone();
+        Ok(self.dialer.any(&hosts, LIMIT, |host| self.reach(host, &access)).await?.0)
+    }
+
+    async fn reach(&self, host: Address, access: &Access) -> Result<Session> {
+        let Some(sentinel) = &self.options.sentinel else {
+            let session = self.open(host, access).await?;
+            return if self.options.hosts.len() > 1 { refuse_replica(session).await } else { Ok(session) };
+        };
+        let (_, primary) = sentinel.consult(host, access).await?;
+        let opened = async { refuse_replica(self.open(primary.clone(), access).await?).await };
+        opened.await.map_err(|error| {
+            let details = error.message().map(|text| format!(": {text}")).unwrap_or_default();
+            error.with_message(format!(
+                "this Sentinel reported {primary} as the primary, but connecting to it failed{details}"
+            ))
+        })
+    }
+
+    /// Opens a socket. A certificate usually has only the name that a server announces, so encryption tries that first.
+    async fn dial(&self, host: Address, encryption: Option<&Encryption>) -> Result<Session> {
+        let name = self.names().get(&host.to_string()).cloned();
+        let Some(name) = name else { return Session::open(host, encryption).await };
+        let (named, plain) = (Address { name, port: host.port }, host.clone());
+        let (first, second) = if encryption.is_some() { (named, plain) } else { (plain, named) };
+        let mut session =
+            match within(&SystemClock, LIMIT / 2, Box::pin(Session::open(first, encryption))).await {
+                Some(Ok(session)) => session,
+                Some(Err(error)) => Session::open(second, encryption).await.map_err(|_| error)?,
+                None => Session::open(second, encryption).await?,
+            };
+        // The cluster knows the server by this address.
+        session.host = host;
+        Ok(session)
+    }
+
+    async fn open(&self, host: Address, access: &Access) -> Result<Session> {
+        let session = self.dial(host, access.encryption.as_ref()).await?;
+        session.log_in(&access.login).await?;
+        if self.options.database != 0 {
+            session.ask::<()>(cmd("SELECT").arg(self.options.database)).await?;
+        }
+        Ok(session)
+    }
+}
+
+async fn refuse_replica(session: Session) -> Result<Session> {
+    match greeting(&session, "role").await?.as_deref() {
+        // In a cluster, a replica redirects to its primary.
+        Some("replica") if greeting(&session, "mode").await?.as_deref() != Some("cluster") => {
+            Err(Error::new(ErrorKind::Disconnected, "connect")
+                .with_message("the server is a replica, but windlass needs the primary"))
+        }
+        _ => Ok(session),
+    }
+}
+
+/// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
+pub(crate) async fn greeting(session: &Session, name: &str) -> Result<Option<String>> {
+    let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
+    let field = fields.into_iter().find(|(found, _)| found == name);
+    Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))
+}

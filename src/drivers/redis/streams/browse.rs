@@ -1,0 +1,257 @@
+//! Lists, counts and browses queues, and changes waiting messages by the keys that a scan has found.
+//!
+//! A key is `s <id>` for an entry of the stream, and `r <id>` for one of the retries. A delayed message has
+//! `d <score> <hash>`, or `o <score> <hash>` if it is only for this group.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use redis::cmd;
+use redis::streams::StreamInfoGroupsReply;
+
+use super::keyed::browse::ticket_of;
+use super::message::{self, Entry, Fields};
+use super::names::{DEFAULT_GROUP, queue_at};
+use super::queue::Queue;
+use super::scripts;
+use crate::broker::{
+    Change, Hold, Key, ListedQueue, Part, Presence, Purpose, QueueStats, Remark, Retries, Survey, Totals,
+    Visitor,
+};
+use crate::drivers::redis::client::connection::Connection;
+use crate::drivers::redis::client::errors::{is_denial, optional};
+use crate::error::{ErrorKind, Result};
+
+/// The number of streams that are inspected at once.
+const MAX_CONCURRENT: usize = 64;
+
+/// The number of entries that one script counts, and the limit for the pages of one count.
+const PAGE: usize = 100;
+const MAX_PAGES: usize = 1_000;
+
+/// The limit for the messages of a scan whose lease is over. A killed redrive leaves fewer.
+const MAX_RETURNING: usize = 20_000;
+
+const SHARED: Key = Key::Fixed(
+    "windlass does not change a stream that has other consumer groups or was created by another application; \
+     to skip entries instead, use `XGROUP SETID`",
+);
+
+/// The last delivered entry of a stream, and the entries whose lease is over.
+type Lane = (String, Vec<Entry>);
+
+/// The score, the hash, the id and the fields of a delayed message.
+type Member = (String, String, String, Fields);
+
+/// The reply of `activity.lua`.
+type Activity = (Option<u64>, String, Vec<String>, bool, bool, Option<(u64, u64, u64, u64)>);
+
+/// Finds the streams that are queues, and their groups.
+pub(super) async fn list(connection: &Connection, in_cluster: bool) -> Result<Vec<ListedQueue>> {
+    let keys = BTreeSet::from_iter(connection.search("stream", "*", in_cluster).await?);
+    let queues =
+        keys.iter().filter_map(|key| Some(entries(connection, key, queue_at(key, &keys, in_cluster)?)));
+    stream::iter(Vec::from_iter(queues)).buffered(MAX_CONCURRENT).try_concat().await
+}
+
+/// Returns an entry for each group of a stream.
+async fn entries(connection: &Connection, key: &str, name: String) -> Result<Vec<ListedQueue>> {
+    let groups = match connection.run("list queues", key, cmd("XINFO").arg("GROUPS").arg(key)).await {
+        // `SCAN` also returns the keys of other users.
+        Err(error) if is_denial(&error) || error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        reply => reply.map(|reply: StreamInfoGroupsReply| reply.groups)?,
+    };
+    // BullMQ keeps its logs in such streams.
+    if groups.is_empty() && !key.ends_with(":events") {
+        return Ok(vec![ListedQueue::new(name)]);
+    }
+    let groups = groups.into_iter().map(|group| Some(group.name).filter(|group| group != DEFAULT_GROUP));
+    Ok(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&name) }).collect())
+}
+
+impl Queue {
+    /// Returns a survey with only the numbers.
+    pub(super) async fn count(&self) -> Result<Survey> {
+        let (ready, delayed, in_flight, last, lag): (u64, u64, u64, Option<String>, Option<u64>) =
+            self.run("stats", &self.script(&scripts::STATS)).await?;
+        let mut survey =
+            Survey::from(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) });
+        if let Some(last) = last {
+            let (unread, is_estimate) = self.count_after(last, lag).await?;
+            survey.stats.ready += unread;
+            survey.estimates.ready = is_estimate;
+        }
+        Ok(survey)
+    }
+
+    pub(super) async fn survey(&self) -> Result<Survey> {
+        let mut counted = self.count().await?;
+        let activity = self.run::<Activity>("stats", &self.script(&scripts::ACTIVITY)).await;
+        let Some((oldest, presence, mut others, is_keyed, has_group, totals)) = optional(activity)? else {
+            return Ok(counted);
+        };
+        let presence = match &*presence {
+            "present" => Presence::Present,
+            "silent" => Presence::Silent,
+            _ => Presence::Unknown,
+        };
+        // All leases have ended, and no consumer is left to return their messages.
+        if presence == Presence::Silent && !is_keyed {
+            counted.stats.ready += counted.stats.in_flight.replace(0).unwrap_or(0);
+        }
+        others.sort();
+        others.truncate(5);
+        let remark = (!others.is_empty()).then_some(Remark::NewGroup(others));
+        let survey = Survey {
+            presence,
+            oldest_other: oldest.map(Duration::from_millis),
+            totals: totals.map(|(settled, retried, dead, position)| Totals {
+                dead_lettered: Some(dead),
+                position: Some(position),
+                ..Totals::new(settled, Retries::Counted(retried))
+            }),
+            purpose: if has_group { Purpose::Work } else { Purpose::Unread },
+            remark,
+            ..counted
+        };
+        if is_keyed { self.survey_keys(survey).await } else { Ok(survey) }
+    }
+
+    /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
+    /// Also returns whether the number is an estimate.
+    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<(u64, bool)> {
+        let mut total = 0;
+        for _ in 0..MAX_PAGES {
+            let mut count = cmd("EVAL");
+            count.arg(&*scripts::COUNT).arg(1).arg(&self.stream.key).arg(&last).arg(PAGE);
+            let (found, end): (usize, String) = self.run("stats", &count).await?;
+            (total, last) = (total + found as u64, end);
+            match estimate {
+                _ if found < PAGE => return Ok((total, false)),
+                Some(estimate) => return Ok((estimate.max(total), true)),
+                None => {}
+            }
+        }
+        Ok((total, true))
+    }
+
+    pub(super) async fn age_of_oldest(&self) -> Result<Option<Duration>> {
+        Ok(self.run::<Option<u64>>("stats", &self.script(&scripts::OLDEST)).await?.map(Duration::from_millis))
+    }
+
+    /// Returns true if only this group reads the stream, so that copies go to the stream itself.
+    pub(super) async fn is_exclusive(&self) -> Result<bool> {
+        let (is_exclusive, ..): (bool, Lane, Lane, bool) =
+            self.run("find queue", self.script(&scripts::BROWSE).arg(1)).await?;
+        Ok(is_exclusive)
+    }
+
+    pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
+        let is_delayed = visitor.part() == Part::Delayed;
+        let is_in_flight = visitor.part() == Part::InFlight;
+        let returning = if is_delayed || is_in_flight { 1 } else { visitor.left().min(MAX_RETURNING) };
+        let (is_exclusive, main, retries, is_keyed): (bool, Lane, Lane, bool) =
+            self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
+        let key = |place: char, position: &str| match place {
+            's' | 'd' if !is_exclusive => SHARED,
+            _ => format!("{place} {position}").into(),
+        };
+        if is_keyed {
+            self.scan_tickets(&mut visitor).await?;
+        }
+        if is_in_flight {
+            return if is_keyed { Ok(()) } else { self.scan_pending(&mut visitor).await };
+        }
+        if !is_delayed {
+            self.scan_stream(&self.stream.key, main.0, |id| key('s', id), &mut visitor).await?;
+            self.scan_stream(&self.stream.retries(&self.group), retries.0, |id| key('r', id), &mut visitor)
+                .await?;
+            for (place, entries) in [('s', main.1), ('r', retries.1)] {
+                for (id, fields) in entries {
+                    visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(place, &id));
+                }
+            }
+        }
+        for place in ['d', 'o'] {
+            self.scan_delayed(place, |position| key(place, position), &mut visitor).await?;
+        }
+        Ok(())
+    }
+
+    async fn scan_pending(&self, visitor: &mut Visitor<'_>) -> Result<()> {
+        for of_retries in [false, true] {
+            let mut position = Some("0-0".to_owned());
+            while let (Some(start), wanted @ 1..) = (&position, visitor.wanted()) {
+                let mut script = self.script(&scripts::IN_FLIGHT);
+                script.arg(of_retries).arg(start).arg(wanted).arg(Visitor::PAGE_BYTES);
+                let page: Vec<Entry>;
+                (position, page) = self.run("browse", &script).await?;
+                for (id, fields) in page {
+                    visitor.visit(message::read(&id, fields, &self.body, &self.name));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn scan_stream(
+        &self,
+        stream: &str,
+        mut last: String,
+        key: impl Fn(&str) -> Key,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        while let wanted @ 1.. = visitor.wanted() {
+            let mut range = cmd("EVAL");
+            range.arg(&*scripts::PAGE).arg(1).arg(stream).arg(&last).arg(wanted).arg(Visitor::PAGE_BYTES);
+            let page: Vec<Entry> = self.run("browse", &range).await?;
+            let Some((next, _)) = page.last() else { break };
+            last.clone_from(next);
+            for (id, fields) in page {
+                visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(&id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the messages of a sorted set whose delay has not ended. For another part, visits those whose delay has.
+    async fn scan_delayed(
+        &self,
+        place: char,
+        key: impl Fn(&str) -> Key,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let (mut start, mut skip) = (Some("-inf".to_owned()), 0_u64);
+        while let (Some(score), wanted @ 1..) = (&start, visitor.wanted()) {
+            let mut range = self.script(&scripts::DELAYED_PAGE);
+            range.arg(place.to_string()).arg(visitor.part() != Part::Delayed).arg(score).arg(skip);
+            let page: Vec<Member>;
+            (page, start, skip) = self.run("browse", range.arg(wanted).arg(Visitor::PAGE_BYTES)).await?;
+            for (score, hash, id, fields) in page {
+                let message = message::read(&id, fields, &self.body, &self.name)
+                    .with_ready_at_millis(score.parse().ok());
+                visitor.visit_at(message, key(&format!("{score} {hash}")));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn change(&self, change: Change, keys: &[Key]) -> Result<u64> {
+        let mut script = self.script(&scripts::CHANGE);
+        script.arg(change == Change::RunNow);
+        keys.iter()
+            .filter(|key| ticket_of(key).is_none())
+            .filter_map(Key::text)
+            .for_each(|key| _ = script.arg(key));
+        Ok(self.run::<u64>("change messages", &script).await? + self.change_tickets(change, keys).await?)
+    }
+
+    pub(super) async fn hold(&self, step: Hold, key: &Key) -> Result<bool> {
+        if step == Hold::Delete {
+            self.change(Change::Delete, std::slice::from_ref(key)).await?;
+        }
+        let millis = if step == Hold::Take { Hold::MILLIS } else { 0 };
+        self.run("redrive", self.script(&scripts::HOLD).arg(key.text()).arg(millis)).await
+    }
+}

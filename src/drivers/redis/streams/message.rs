@@ -1,0 +1,207 @@
+//! Converts between messages and the entries of a stream.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use rmp::decode::{read_array_len, read_str_len};
+use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str_len};
+use serde_json::Value;
+
+use super::fields::{Foreign, is_bookkeeping};
+use crate::broker::Copying;
+use crate::drivers::shared::escaping::text;
+use crate::error::Result;
+use crate::message::{HeaderValue, Message};
+use crate::source::{Body, DeadLetter, json};
+
+/// The names and values of the fields of an entry.
+pub(super) type Fields = Vec<(Vec<u8>, Bytes)>;
+
+/// An entry of a stream, with its id.
+pub(super) type Entry = (String, Fields);
+
+/// The header with the group of a message in a chosen dead-letter queue, which several groups can share.
+pub(super) const GROUP_HEADER: &str = "windlass-group";
+
+/// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
+pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+
+pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
+    const GROUP: &str = "redriven messages go to a separate stream, so that other readers of this stream do not \
+         get duplicates; your consumer still receives them";
+    if command == Copying::Redrive { vec![GROUP] } else { Vec::new() }
+}
+
+fn has(fields: &Fields, name: &str) -> bool {
+    fields.iter().any(|(found, _)| found == name.as_bytes())
+}
+
+/// Returns true if the entry has no field for the body.
+pub(super) fn lacks_body(fields: &Fields, body: &Body) -> bool {
+    match body {
+        Body::AllFields => false,
+        Body::Field(name) if has(fields, name) => false,
+        _ => !has(fields, "body"),
+    }
+}
+
+/// Returns true if the [`OWN_FIELDS`] in this entry have their usual meaning.
+fn has_own_format(fields: &Fields, body: &Body) -> bool {
+    let is_copy = || OWN_FIELDS.iter().all(|name| has(fields, name));
+    let is_own =
+        |name: &[u8]| name.starts_with(b"windlass-") || OWN_FIELDS.map(str::as_bytes).contains(&name);
+    match body {
+        Body::AllFields => is_copy(),
+        Body::Field(name) if has(fields, name) => is_copy(),
+        _ => has(fields, "body") || fields.iter().all(|(name, _)| is_own(name)),
+    }
+}
+
+/// Returns the message of an entry. `place` is the place of its body.
+pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Message {
+    let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u32>().ok();
+    let (is_own, mut others) = (has_own_format(&fields, place), Vec::new());
+    let foreign = Foreign::find(&fields, is_own);
+    let (mut id, mut first_entry, mut body, mut properties) = (None, None, Bytes::new(), None);
+    let (mut attempt, mut unsettled) = (None, 0_u32);
+    for (name, value) in fields {
+        match (&name[..], is_own) {
+            (b"id", true) => id = Some(text(&value)),
+            // The header is for a later source with another `place`.
+            (b"id", false) if *place == Body::Standard => {
+                id = Some(text(&value));
+                others.push((text(&name), value));
+            }
+            (b"body", true) => body = value,
+            (b"properties", true) | (b"windlass-properties", false) => properties = Some(text(&value)),
+            (b"attempt", true) => attempt = number(&value),
+            (b"unsettled", true) | (b"windlass-unsettled", _) => {
+                unsettled = unsettled.saturating_add(number(&value).unwrap_or(0));
+            }
+            (b"windlass-id", _) => first_entry = Some(text(&value)),
+            (name, _) if is_bookkeeping(name) || name == b"windlass-properties" => {}
+            _ => others.push((text(&name), value)),
+        }
+    }
+    let message = match id {
+        Some(id) if is_own => Message::identified(id, body),
+        // The `id` of another format can name a customer, so it says as little as a position.
+        _ => Message::at_position(id.or(first_entry).unwrap_or_else(|| entry.into()), body),
+    };
+    let message = message.with_attempt(attempt.unwrap_or(1)).with_unsettled_deliveries(unsettled);
+    // The id of an entry starts with its time.
+    let message = message.with_ready_at_millis(entry.split_once('-').and_then(|(time, _)| time.parse().ok()));
+    let message = json::received(message, properties.as_deref(), queue);
+    let message = find_body(others.into_iter().rev().fold(message, add_header), place);
+    foreign.into_iter().fold(message, Message::with_metadata)
+}
+
+fn add_header(message: Message, (name, value): (String, Bytes)) -> Message {
+    match std::str::from_utf8(&value) {
+        _ if message.headers().get(&name).is_some() => message,
+        Ok(text) => message.with_header(name, text),
+        Err(_) => message.with_header(name, value),
+    }
+}
+
+/// Fills an empty body from the headers. This also repairs a message that was dead-lettered for lack of the option.
+fn find_body(message: Message, place: &Body) -> Message {
+    match place {
+        Body::Field(name) => {
+            let mut headers = message.headers().clone();
+            match headers.remove(name).as_ref().and_then(HeaderValue::as_bytes) {
+                Some(body) if message.body().is_empty() || message.body() == body => {
+                    message.with_body(body.to_vec()).with_headers(headers)
+                }
+                _ => message,
+            }
+        }
+        Body::AllFields if message.body().is_empty() => {
+            let headers = DeadLetter::remove_from(message.headers());
+            let fields =
+                headers.iter().filter(|(name, _)| ![GROUP_HEADER, Message::ID_ORIGIN].contains(name));
+            message.with_body(as_object(
+                fields.filter_map(|(name, value)| Some((name.into(), value.as_bytes()?))),
+            ))
+        }
+        _ => message,
+    }
+}
+
+/// Returns the body for [`Body::AllFields`].
+///
+/// A value that is not UTF-8 becomes an array of numbers, because serde reads bytes from both that and a string.
+pub(super) fn as_object<'a>(fields: impl Iterator<Item = (String, &'a [u8])>) -> String {
+    let object: BTreeMap<_, _> = fields.map(|(name, value)| (name, as_json(value))).collect();
+    Value::from_iter(object).to_string()
+}
+
+pub(super) fn as_json(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from)
+}
+
+/// Returns all [`OWN_FIELDS`] of a message that was received before, and the fields of its producer.
+pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fields> {
+    let properties = json::write(&message.clone().with_id_origin())?.unwrap_or_else(|| "{}".into());
+    let [attempt, unsettled] = [attempt, unsettled].map(|count| count.to_string().into());
+    let values =
+        [message.id().to_owned().into(), message.body().clone(), properties.into(), attempt, unsettled];
+    let own = OWN_FIELDS.into_iter().map(Vec::from).zip(values);
+    Ok(own.chain(Foreign::of(message).map(Foreign::beside_own).unwrap_or_default()).collect())
+}
+
+/// Returns the entry that another program has written, if a command publishes its message again.
+pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
+    let Some(foreign) = message.is_copy().then(|| Foreign::of(message)).flatten() else { return Ok(None) };
+    let properties = json::write(&message.clone().with_headers(foreign.other_headers(message)))?;
+    let (mut fields, prefix) = match foreign.is_whole {
+        true => (foreign.fields.clone(), "windlass-"),
+        false => ([&[("body".into(), message.body().clone())], &foreign.fields[..]].concat(), ""),
+    };
+    for (name, value) in [("id", Some(message.id().to_owned())), ("properties", properties)] {
+        fields.extend(value.map(|value| (format!("{prefix}{name}").into(), value.into())));
+    }
+    Ok(Some(fields))
+}
+
+/// Returns true if a script can take the body of a [`copy`] from the entry of the message.
+pub(super) fn has_body_in_entry(message: &Message, place: &Body) -> bool {
+    *place == Body::Standard && !message.body().is_empty() && Foreign::of(message).is_none()
+}
+
+/// Returns fields as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
+pub(super) fn pack(unique: &str, fields: Fields) -> Vec<u8> {
+    fn write(packed: &mut ByteBuf, text: &[u8]) {
+        let Ok(_) = write_str_len(packed, text.len() as u32);
+        packed.as_mut_vec().extend_from_slice(text);
+    }
+    let mut packed = ByteBuf::new();
+    let Ok(_) = write_array_len(&mut packed, 2);
+    write(&mut packed, unique.as_bytes());
+    let Ok(_) = write_map_len(&mut packed, fields.len() as u32);
+    for (name, value) in fields {
+        write(&mut packed, &name);
+        write(&mut packed, &value);
+    }
+    packed.into_vec()
+}
+
+/// Returns fields as the arguments of a command.
+pub(super) fn arguments(fields: &Fields) -> Vec<(&[u8], &[u8])> {
+    fields.iter().map(|(name, value)| (&name[..], &value[..])).collect()
+}
+
+/// Reads one part of a fetch. Copies each value, so that a small message does not keep large ones in memory.
+pub(super) fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
+    fn text(part: &mut &[u8]) -> Option<Vec<u8>> {
+        let length = read_str_len(part).ok()? as usize;
+        part.split_off(..length).map(<[u8]>::to_vec)
+    }
+    let entry = |part: &mut &[u8]| {
+        read_array_len(part).ok()?;
+        let id = String::from_utf8(text(part)?).ok()?;
+        let fields = (0..read_array_len(part).ok()? / 2).map(|_| Some((text(part)?, text(part)?.into())));
+        Some((id, fields.collect::<Option<_>>()?))
+    };
+    (0..read_array_len(&mut part).ok()?).map(|_| entry(&mut part)).collect()
+}

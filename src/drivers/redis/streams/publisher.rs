@@ -1,0 +1,144 @@
+//! Adds messages to queues, and never creates a queue.
+
+use std::time::Duration;
+
+use redis::{Cmd, cmd};
+use uuid::Uuid;
+
+use super::fields::Foreign;
+use super::message::{self, Fields};
+use super::queue::Queue;
+use super::records::Records;
+use super::scripts;
+use crate::broker::{Once, Published};
+use crate::codec::queue::is_dead_letter_queue;
+use crate::drivers::redis::client::errors::Reply;
+use crate::drivers::redis::client::lua::milliseconds;
+use crate::drivers::redis::client::sender::{Addition, Sender};
+use crate::drivers::shared::publishing::size::check_size;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::json;
+
+/// The limit for the fields of an entry in a stream. No setting raises it.
+const MAX_ENTRY_BYTES: usize = 1 << 30;
+
+pub(super) struct Publisher {
+    sender: Sender,
+    /// Only a cluster has them.
+    records: Option<Records>,
+}
+
+impl Publisher {
+    pub(super) fn new(limit: Option<Duration>, in_cluster: bool) -> Self {
+        Self { sender: Sender::new(limit), records: in_cluster.then(Records::new) }
+    }
+
+    pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
+        let (restored, properties) = (restore(queue, message)?, json::write(message)?);
+        let fields = fields(queue, message, restored.as_ref(), properties.as_deref())?;
+        if !delay.is_zero() {
+            return self.publish_after(queue, &fields, delay).await;
+        }
+        let (stream, mut add) = (&queue.stream, Cmd::new());
+        let Some(records) = &self.records else {
+            add.arg("XADD").arg(&stream.key).arg("NOMKSTREAM").arg("*").arg(&fields);
+            return self.add(queue, &add, false).await;
+        };
+        let record = records.take(stream);
+        add.arg("EVAL").arg(&*scripts::PUBLISH_IN_CLUSTER).arg(1).arg(&stream.key);
+        add.arg(&record.key).arg(record.is_new).arg(Uuid::new_v4().to_string()).arg(&fields);
+        self.add(queue, &add, true).await?;
+        records.free(stream, record);
+        Ok(())
+    }
+
+    pub(super) async fn publish_once(
+        &self,
+        queue: &Queue,
+        message: &Message,
+        once: &Once,
+    ) -> Result<Published> {
+        let (restored, properties) = (restore(queue, message)?, json::write(message)?);
+        let (stream, mut add) = (&queue.stream, cmd("EVAL"));
+        let keys = [stream.delayed(), stream.key.clone(), stream.signal(), stream.keys(), stream.owner()];
+        add.arg(&*scripts::PUBLISH_ONCE).arg(keys.len()).arg(&keys[..]);
+        add.arg(Uuid::new_v4().to_string()).arg(milliseconds(once.delay()));
+        add.arg(once.key()).arg(once.window().as_millis().to_string());
+        add.arg(fields(queue, message, restored.as_ref(), properties.as_deref())?);
+        // A repeated call would report the message as a duplicate of itself.
+        let addition = Addition { key: &stream.key, command: &add, may_repeat: false };
+        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+    }
+
+    /// Adds a message to the streams of all subscribers. `topic` is the queue with the name of the topic.
+    pub(super) async fn broadcast(&self, topic: &Queue, message: &Message) -> Result<()> {
+        let (restored, properties) = (message::restore(message)?, json::write(message)?);
+        let mut add = cmd("EVAL");
+        add.arg(&*scripts::BROADCAST).arg(1).arg(topic.stream.subscribers());
+        add.arg(fields(topic, message, restored.as_ref(), properties.as_deref())?);
+        self.add(topic, &add, false).await
+    }
+
+    async fn publish_after(&self, queue: &Queue, fields: &[(&[u8], &[u8])], delay: Duration) -> Result<()> {
+        let (stream, unique) = (&queue.stream, Uuid::new_v4().to_string());
+        let script = |keys: &[String]| {
+            let mut add = cmd("EVAL");
+            add.arg(&*scripts::PUBLISH_AFTER).arg(keys.len()).arg(keys);
+            add.arg(&unique).arg(milliseconds(delay)).arg(fields);
+            add
+        };
+        let command = script(&[stream.delayed(), stream.key.clone(), stream.signal(), stream.owner()]);
+        let addition = Addition { key: &stream.key, command: &command, may_repeat: false };
+        match self.sender.send_with(&queue.connection, addition, false).await {
+            // While the slot moves, each command can have only one key.
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["TRYAGAIN"])) => {
+                if !queue.run::<bool>("find queue", cmd("EXISTS").arg(&stream.key)).await? {
+                    return Err(queue.explain(Error::new(ErrorKind::Unroutable, "publish")));
+                }
+                Box::pin(self.add(queue, &script(&[stream.delayed()]), false)).await
+            }
+            sent => sent.map(drop).map_err(|error| queue.explain(error)),
+        }
+    }
+
+    /// Publishes a message for the group of `queue` only.
+    pub(super) async fn republish(&self, queue: &Queue, message: &Message) -> Result<()> {
+        let fields = restore(queue, message)?.map_or_else(|| message::copy(message, 1, 0), Ok)?;
+        self.add(queue, queue.script(&scripts::REPUBLISH).arg(message::arguments(&fields)), false).await
+    }
+
+    async fn add(&self, queue: &Queue, command: &Cmd, may_repeat: bool) -> Result<()> {
+        let addition = Addition { key: &queue.stream.key, command, may_repeat };
+        self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+    }
+}
+
+/// Returns the names and values for the entry of a message, unless they are too large.
+fn fields<'a>(
+    queue: &Queue,
+    message: &'a Message,
+    restored: Option<&'a Fields>,
+    properties: Option<&'a str>,
+) -> Result<Vec<(&'a [u8], &'a [u8])>> {
+    let mut fields = vec![(&b"id"[..], message.id().as_bytes()), (b"body", message.body())];
+    fields.extend(properties.map(|properties| (&b"properties"[..], properties.as_bytes())));
+    let fields = restored.map_or(fields, message::arguments);
+    let size = fields.iter().map(|(_, value)| value.len()).sum();
+    check_size(
+        "publish",
+        size,
+        MAX_ENTRY_BYTES,
+        "send a smaller message, because Redis does not support larger stream entries",
+    )
+    .map_err(|error| queue.explain(error))?;
+    Ok(fields)
+}
+
+/// Returns the fields for a message from another program. A dead letter needs those of windlass, too.
+fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
+    if message.is_copy() && is_dead_letter_queue(&queue.name) && Foreign::of(message).is_some() {
+        return message::copy(message, 1, 0).map(Some);
+    }
+    message::restore(message)
+}

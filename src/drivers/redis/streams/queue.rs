@@ -1,0 +1,199 @@
+//! A queue as one group sees it: runs its scripts, and creates and deletes it.
+//!
+//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception is a
+//! stream that reappears after a loss of data, if a running source had the only group of that queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::streams::{StreamInfoGroup, StreamInfoGroupsReply};
+use redis::{Cmd, FromRedisValue, cmd};
+
+use super::names::{DEFAULT_GROUP, Stream};
+use super::{LOG, scripts};
+use crate::codec::queue::{missing, taken};
+use crate::drivers::redis::client::connection::Connection;
+use crate::drivers::redis::client::errors::{Reply, is_denial, may_pass};
+use crate::drivers::redis::client::lua::milliseconds;
+use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::source::Body;
+
+#[derive(Clone)]
+pub(super) struct Queue {
+    pub(super) connection: Arc<Connection>,
+    pub(super) name: String,
+    pub(super) stream: Stream,
+    pub(super) group: String,
+    pub(super) body: Body,
+    pub(super) lease: Duration,
+    /// The key to which the scripts move dead letters.
+    pub(super) dead_letters: String,
+    /// True for the source that has claimed the queue, or subscribed with it.
+    pub(super) is_owner: bool,
+}
+
+impl Queue {
+    /// Returns the command that runs a script, with the keys and the arguments of `queue.lua`.
+    pub(super) fn script(&self, script: &str) -> Cmd {
+        let Self { stream, group, .. } = self;
+        let keys = [
+            stream.retries(group),
+            stream.delayed(),
+            stream.delayed_for(group),
+            stream.delayed_for(DEFAULT_GROUP),
+            stream.expiring(group),
+            self.dead_letters.clone(),
+            stream.dead_letters(DEFAULT_GROUP),
+            stream.signal(),
+            stream.expired(group),
+            stream.swept(group),
+            stream.limit(),
+            stream.failures(group),
+            stream.owner(),
+        ];
+        let mut command = self.short_script(script, &keys);
+        command.arg(milliseconds(self.lease)).arg(self.body == Body::Standard);
+        command
+    }
+
+    /// Returns the command that runs a script, with the keys and the argument of `stream.lua`, and further keys.
+    pub(super) fn short_script(&self, script: &str, keys: &[String]) -> Cmd {
+        let mut command = cmd("EVAL");
+        command.arg(script).arg(2 + keys.len()).arg(&self.stream.key).arg(self.stream.trim()).arg(keys);
+        command.arg(&self.group);
+        command
+    }
+
+    /// Returns the name of the consumer, as `queue.lua` forms it.
+    pub(super) fn consumer(&self) -> String {
+        let prefix = if self.group == DEFAULT_GROUP { "" } else { "windlass:" };
+        format!("{prefix}{}", milliseconds(self.lease))
+    }
+
+    pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
+        self.connection.run(operation, &self.stream.key, command).await.map_err(|error| self.explain(error))
+    }
+
+    /// Refuses an argument of `size` bytes if the server reports a lower limit.
+    pub(super) async fn check_argument(&self, operation: &'static str, size: usize) -> Result<()> {
+        self.connection
+            .check_argument(operation, &self.stream.key, size)
+            .await
+            .map_err(|error| self.explain(error))
+    }
+
+    /// Adds the queue to an error.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        let Stream { key, prefix, .. } = &self.stream;
+        let error = match error.kind() {
+            ErrorKind::NotFound if Reply::of(&error).is_some() => {
+                return missing(error.operation(), &self.name);
+            }
+            _ if Reply::of(&error).is_some_and(|reply| reply.text().starts_with("CLAIMED ")) => {
+                // An open source continues when the owner has left.
+                let is_transient = !matches!(error.operation(), "open" | "create queue");
+                return taken(error.operation(), &self.name).with_transient(is_transient);
+            }
+            _ if Reply::of(&error).is_some_and(|reply| reply.text().starts_with("KEYED ")) => {
+                let text = format!(
+                    "queue {:?} is keyed, so it supports only the default consumer group; remove the \
+                     `group` option",
+                    self.name
+                );
+                return Error::new(ErrorKind::Unsupported, error.operation()).with_message(text);
+            }
+            _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
+            _ => error,
+        };
+        let is_transient = may_pass(&error);
+        error.with_transient(is_transient).with_context("queue", &self.name)
+    }
+
+    pub(super) async fn groups(&self, operation: &'static str) -> Result<Vec<StreamInfoGroup>> {
+        let reply: StreamInfoGroupsReply =
+            self.run(operation, cmd("XINFO").arg("GROUPS").arg(&self.stream.key)).await?;
+        Ok(reply.groups)
+    }
+
+    /// Creates the queue and its dead-letter queue if they are missing.
+    pub(super) async fn create(&self) -> Result<()> {
+        let keys =
+            [self.dead_letters.clone()].into_iter().chain(self.stream.keyed()).chain([self.stream.owner()]);
+        let create = self.short_script(&scripts::CREATE, &Vec::from_iter(keys));
+        let is_foreign = match self.run("create queue", &create).await {
+            Err(error) if is_denial(&error) => return self.create_unchecked().await,
+            created => created?,
+        };
+        if is_foreign {
+            self.warn_of_growth();
+        }
+        Ok(())
+    }
+
+    /// Creates both streams for a user who may not look at existing ones.
+    async fn create_unchecked(&self) -> Result<()> {
+        self.create_group(&self.dead_letters, &["0", "MKSTREAM"]).await?;
+        // No group can start at this id. The server says so only after it has found the stream.
+        match self.create_group(&self.stream.key, &["invalid"]).await {
+            // The group would mark this stream as ours, so that is left to the first source.
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.says(&["Invalid stream ID"])) => Ok(()),
+            Err(error) if Reply::of(&error).is_none() => Err(error),
+            _ => self.create_group(&self.stream.key, &["0", "MKSTREAM"]).await,
+        }
+    }
+
+    /// Creates the default group, unless it exists.
+    async fn create_group(&self, key: &str, arguments: &[&str]) -> Result<()> {
+        let create = cmd("XGROUP").arg(&["CREATE", key, DEFAULT_GROUP]).arg(arguments).take();
+        match self.run("create queue", &create).await {
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["BUSYGROUP"])) => Ok(()),
+            created => created,
+        }
+    }
+
+    pub(super) fn warn_of_growth(&self) {
+        let key = self.stream.trim();
+        tracing::warn!(
+            target: LOG, queue = self.name, key = key.as_str(),
+            "the stream will keep growing, because it was not created by `create_queue`; trim it yourself, \
+             or run `SET {key} yes` to let windlass delete acked entries",
+            key = Escaped(&key)
+        );
+    }
+
+    /// Returns an error if the stream keeps its entries for other programs.
+    async fn check_deletion(&self) -> Result<()> {
+        match self.run::<(bool, bool)>("delete queue", &self.short_script(&scripts::OWNER, &[])).await {
+            Ok((false, _)) => Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(format!(
+                "other applications may read the stream {:?}, so windlass will not delete it; to allow that, \
+                 run `SET {} yes`",
+                self.stream.key,
+                self.stream.trim()
+            ))),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn delete(&self) -> Result<()> {
+        self.check_deletion().await?;
+        let groups = match self.groups("delete queue").await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            groups => groups?,
+        };
+        let (stream, mut unlink) = (&self.stream, cmd("UNLINK"));
+        unlink
+            .arg(&stream.key)
+            .arg(stream.trim())
+            .arg(stream.delayed())
+            .arg(stream.signal())
+            .arg(stream.keys())
+            .arg(&stream.keyed())
+            .arg(stream.owner());
+        for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
+            unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
+            unlink.arg(stream.expired(group)).arg(stream.swept(group)).arg(stream.failures(group));
+        }
+        self.run("delete queue", &unlink).await
+    }
+}

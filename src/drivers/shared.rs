@@ -1,0 +1,62 @@
+//! The shape of a built-in driver, and the facts about each broker.
+//!
+//! Built-in drivers implement the same [`Driver`] and [`Backend`](crate::broker::Backend) as those of other crates. A new
+//! argument is a field of a request, and a new fact is a field of `SourceFacts` or `BrokerFacts`. What only built-in
+//! brokers can use is a private field, or a hidden method with a default.
+//!
+//! A driver has these files, if it has their jobs.
+//!
+//! | file | job |
+//! |---|---|
+//! | `options` | reads the URL and the settings |
+//! | `connection` | connects, and replaces a lost connection |
+//! | `errors` | maps the errors of the broker to kinds |
+//! | `names` | maps the name of a queue to those in the broker |
+//! | `message` | converts messages |
+//! | `checks` | finds out if a source can work |
+//! | `publisher` | publishes |
+//! | `browse` | lists queues, and counts and reads their messages |
+//! | `backend` | implements `Backend` |
+//! | `driver` | implements `Driver` |
+//!
+//! The results of `checks` can become wrong while a source is open. So a driver repeats them in [`Driver::look`].
+
+pub(super) mod calls;
+pub(super) mod connecting;
+#[cfg(any(feature = "bullmq", feature = "kafka", feature = "nats", feature = "redis", feature = "sqlite"))]
+pub(super) mod escaping;
+#[cfg(any(feature = "nats", feature = "postgres", feature = "redis", feature = "sqlite"))]
+pub(super) mod exclusive;
+pub(super) mod facts;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
+#[cfg(any(feature = "bullmq", feature = "kafka"))]
+pub(super) mod memo;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) mod progress;
+pub(super) mod publishing;
+pub(super) mod retention;
+#[cfg(any(feature = "kafka", feature = "sqlite"))]
+pub(super) mod thread_logs;
+
+use std::sync::Arc;
+
+use crate::clock::SystemClock;
+use crate::engine::{Driver, Engine};
+use crate::error::Result;
+use crate::source::MessageSource;
+
+/// Lets a driver look for the first time, and returns its source.
+#[cfg_attr(
+    not(any(
+        feature = "_socket",
+        feature = "kafka",
+        feature = "postgres",
+        feature = "sqs",
+        feature = "sqlite"
+    )),
+    allow(dead_code)
+)]
+pub(crate) async fn open_source(driver: impl Driver) -> Result<Arc<dyn MessageSource>> {
+    Ok(Arc::new(Engine::open(driver, Arc::new(SystemClock)).await?))
+}

@@ -1,0 +1,345 @@
+//! One queue with several kinds of message, each with its own payload type and handler.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! # #[derive(Clone)]
+//! # struct Pool;
+//! # #[derive(serde::Serialize, serde::Deserialize)]
+//! # struct Created { order: u64 }
+//! # #[derive(serde::Deserialize)]
+//! # struct Cancelled { order: u64 }
+//! # let (broker, pool) = (windlass::open("memory:").await?, Pool);
+//! # broker.create_queue("orders").await?;
+//! use windlass::{Context, HandlerError, Queue, QueueConsumer, Router};
+//!
+//! const CREATED: Queue<Created> = Queue::new("orders").with_kind("order.created");
+//!
+//! async fn created(pool: Pool, event: Created, _: Context) -> Result<(), HandlerError> { Ok(()) }
+//! async fn cancelled(event: Cancelled, _: Context) -> Result<(), HandlerError> { Ok(()) }
+//!
+//! let router = Router::new().with_state(pool).route_for(&CREATED, created).route("order.cancelled", cancelled);
+//! let consumer = QueueConsumer::new(broker.source("orders").await?, router).start()?;
+//!
+//! broker.send(&CREATED, &Created { order: 7 }).await?;
+//! # consumer.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Choose where the kind is. [Other producers](crate::guide::reference::producers) has a line of code for Spring, Celery and others.
+//!
+//! | router | kind |
+//! |---|---|
+//! | [`Router::new`] | the [published](crate::Message::with_kind) kind, the `type` of AMQP, the name of a job, or else the routing key or subject |
+//! | [`Router::by_routing_key`] | the routing key or subject, also if the message has a `type`; on Kafka, the topic |
+//! | [`Router::by_header`], [`Router::by_field`] | a header, or a field of the JSON body |
+//! | [`Router::by_cloud_events`] | the `type` of a CloudEvent, whose `data` is the payload |
+//! | `Router::by_record_name` | the full name of an Avro record |
+//! | [`Router::by`] | the result of your function |
+//!
+//! With `by` and `by_*`, the published kind counts only if your rule finds no kind at all. It never replaces a kind that has
+//! no route, because some frameworks copy all headers from a message to their reply.
+//!
+//! **An unknown kind** may be meant for the next version of your service. So its messages are postponed, and keep their
+//! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`. Use
+//! [`fallback`](Router::fallback) to handle such messages instead, or [`ignore_unknown`](Router::ignore_unknown) to delete them.
+//!
+//! - The ten minutes start again if no message of the kind has arrived for an hour.
+//! - Later messages of the same key overtake a postponed one, unless the consumer [keeps their order](crate::guide::ordering).
+//! - SQS and NATS count each delivery as an attempt, so a postponed message can lose up to three retries.
+//!
+//! Events, metrics and dead letters show the kind.
+
+mod cloud_events;
+mod envelope;
+mod kinds;
+mod policy;
+#[cfg(feature = "confluent-avro")]
+mod record_name;
+mod route;
+mod rule;
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+pub use crate::handler::routes::Undecoded;
+pub use policy::Route;
+pub use route::IntoHandler;
+
+use self::envelope::Envelope;
+use self::kinds::Reading;
+use self::policy::WithPolicy;
+use self::route::{Call, Decoding};
+use self::rule::{Choice, Rule};
+use crate::codec::queue::Queue;
+use crate::codec::{Codec, refuse_spring_batch};
+use crate::handler::routes::Routes;
+use crate::handler::unknown_kinds::UnknownKinds;
+use crate::handler::{Context, Decoder, Handler, HandlerError};
+use crate::message::Message;
+
+/// A handler that passes each message to the route for its kind. The [module](self) has an example.
+///
+/// `S` is the [state](Self::with_state). `O` is the output, which all routes have in common. If it is a
+/// [`Forward`](crate::handler::Forward), wrap the router in [`Forward::with`](crate::handler::Forward::with).
+///
+/// A [`Route`] gives one kind its own retry policy and timeout. A route can also have further
+/// [policies](crate::handler::WithPolicies). While its circuit breaker is open, its messages wait in the broker, and the other
+/// routes go on. They also pass the messages that wait for its [concurrency limit](crate::handler::WithPolicies::concurrency).
+#[must_use]
+pub struct Router<S = (), O = ()> {
+    state: S,
+    rule: Arc<Rule>,
+    /// Fetches what the rule needs to read a message. Its errors count like those of a codec.
+    lookup: Option<Decoder<()>>,
+    routes: Arc<Routes>,
+    /// The call of each route from 1.
+    calls: Vec<Box<dyn Call<O>>>,
+    fallback: Option<Box<dyn Call<O>>>,
+    envelope: Option<Envelope>,
+    unknown: UnknownKinds,
+    /// Returns the output for an unknown kind, if those are ignored.
+    ignore: Option<fn() -> O>,
+}
+
+impl<O> Router<(), O> {
+    /// Creates a router that takes the [published](Message::with_kind) kind, or else the broker's own field.
+    ///
+    /// That field is the first of: the `type` on RabbitMQ, the name of a BullMQ job, the `detail-type` of EventBridge, the
+    /// routing key on RabbitMQ, and the subject on NATS.
+    pub fn new() -> Self {
+        Self::finding(kinds::of_broker)
+    }
+
+    /// Creates a router that takes the kind from the routing key on RabbitMQ, the subject on NATS, or the topic on Kafka.
+    ///
+    /// A retry or a redrive on Kafka has the topic of its first record.
+    pub fn by_routing_key() -> Self {
+        Self::finding(kinds::of_route)
+    }
+
+    /// Creates a router that takes the kind from a header of any type. Its name may differ in case.
+    ///
+    /// If the header is a list, the kind is its first element that has a route.
+    pub fn by_header(name: impl Into<String>) -> Self {
+        let name = name.into();
+        Self::finding(move |message| kinds::of_header(message, &name))
+    }
+
+    /// Creates a router that takes the kind from a field of the JSON body, such as `type` or `Records.0.eventName`.
+    ///
+    /// If the field is an array, the kind is its first element that has a route. The payload is the whole body, unless you
+    /// set [`payload_field`](Self::payload_field).
+    pub fn by_field(path: impl Into<String>) -> Self {
+        let path = path.into();
+        Self::finding(move |message| kinds::of_field(message, &path))
+    }
+
+    /// Creates a router for [CloudEvents](https://cloudevents.io), in binary mode or as JSON. The kind is the `type` of the
+    /// event, and the payload is its data.
+    pub fn by_cloud_events() -> Self {
+        Self { envelope: Some(Envelope::CloudEvent), ..Self::finding(kinds::of_cloud_event) }
+    }
+
+    /// Creates a router that takes the kind from a function.
+    ///
+    /// ```
+    /// // `order.created.7` has the kind `order.created`.
+    /// let router: windlass::Router =
+    ///     windlass::Router::by(|message| Some(message.route()?.key.rsplit_once('.')?.0.to_owned()));
+    /// ```
+    pub fn by<K: Into<String>>(kind: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> Self {
+        Self::finding(move |message| kinds::of_function(message, kind(message).map(Into::into)))
+    }
+
+    fn finding(read: impl Fn(&Message) -> Reading<'_> + Send + Sync + 'static) -> Self {
+        let rule = Arc::new(Rule::new(read));
+        Self {
+            state: (),
+            routes: Arc::new(Routes::new(Arc::<Rule>::clone(&rule))),
+            rule,
+            lookup: None,
+            calls: Vec::new(),
+            fallback: None,
+            envelope: None,
+            unknown: UnknownKinds::new("add a `route`, a `fallback` or `ignore_unknown`"),
+            ignore: None,
+        }
+    }
+}
+
+impl<S, O: Send + 'static> Router<S, O> {
+    /// Sets the state for the routes that follow. A function that has it as its first argument gets a clone with each call.
+    pub fn with_state<State: Clone>(self, state: State) -> Router<State, O> {
+        let Self { rule, lookup, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
+        Router { state, rule, lookup, routes, calls, fallback, envelope, unknown, ignore }
+    }
+
+    /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two, or is a pattern
+    /// such as `order.*`. To give several keys one kind, use [`by`](Self::by).
+    ///
+    /// `handler` is any [`Handler`], or an async function of the state, the payload and the context.
+    pub fn route<T, M>(self, kind: impl Into<String>, handler: impl IntoHandler<S, T, O, M>) -> Self
+    where
+        T: serde::de::DeserializeOwned + Send + 'static,
+    {
+        self.add(Some(kind.into()), Decoder::json(), handler)
+    }
+
+    /// Adds the handler for the [kind](Queue::with_kind) of a typed queue, with its codec. A handler for another payload does
+    /// not compile. A consumer refuses to start if the queue has no kind.
+    ///
+    /// ```
+    /// use windlass::{Context, HandlerError, Queue, Router};
+    ///
+    /// const PAID: Queue<u64> = Queue::new("orders").with_kind("order.paid");
+    ///
+    /// async fn paid(order: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
+    ///
+    /// let router = Router::new().route_for(&PAID, paid);
+    /// ```
+    pub fn route_for<T: Send + 'static, C: Codec<T> + Clone, M>(
+        mut self,
+        queue: &Queue<T, C>,
+        handler: impl IntoHandler<S, T, O, M>,
+    ) -> Self {
+        let Some(kind) = queue.queue_kind() else {
+            let text = format!(
+                "the typed queue {:?} has no kind to route by; add `with_kind` to its definition",
+                queue.name()
+            );
+            Arc::make_mut(&mut self.routes).missing_kind = Some(text);
+            return self;
+        };
+        self.route_with_codec(kind, queue.clone(), handler)
+    }
+
+    /// Like [`route`](Self::route), with another codec.
+    pub fn route_with_codec<T: Send + 'static, M>(
+        self,
+        kind: impl Into<String>,
+        codec: impl Codec<T>,
+        handler: impl IntoHandler<S, T, O, M>,
+    ) -> Self {
+        self.add(Some(kind.into()), Decoder::new(codec), handler)
+    }
+
+    /// Sets the handler for messages with an unknown kind, or with none. Its payload is the [`Message`].
+    ///
+    /// Without a fallback, a message that has no kind is dead-lettered at once.
+    pub fn fallback<M>(self, handler: impl IntoHandler<S, Message, O, M>) -> Self {
+        self.add(None, Decoder::Immediate(|message| Ok(message.clone())), handler)
+    }
+
+    /// Acks messages with an unknown kind, which deletes them. For a topic that carries more than this service needs.
+    ///
+    /// The log names each such kind once. A message is not ignored if no producer has set its kind, as after a plain
+    /// [`publish`](crate::Broker::publish).
+    pub fn ignore_unknown(mut self) -> Self
+    where
+        O: Default,
+    {
+        self.ignore = Some(O::default);
+        self
+    }
+
+    /// Passes only this field of the JSON body to the routes, such as `data` or `Records.0.s3`. For a producer that wraps
+    /// its payloads in an envelope.
+    ///
+    /// The context, the fallback and dead letters have the whole message. If the published kind fills in for your rule,
+    /// the message has no envelope, so its payload is the whole body.
+    pub fn payload_field(mut self, path: impl Into<String>) -> Self {
+        self.envelope = Some(Envelope::Field(path.into()));
+        self
+    }
+
+    fn add<T: Send + 'static, M>(
+        mut self,
+        kind: Option<String>,
+        decoder: Decoder<T>,
+        handler: impl IntoHandler<S, T, O, M>,
+    ) -> Self {
+        let routes = Arc::make_mut(&mut self.routes);
+        let policy = handler.policy().map(Arc::new);
+        let handler = handler.into_handler(&self.state);
+        routes.policies.extend(policy.clone());
+        if let Some(nested) = handler.routes() {
+            routes.policies.extend(nested.policies.iter().cloned());
+            routes.missing_kind = nested.missing_kind.clone().or(routes.missing_kind.take());
+        }
+        match &kind {
+            Some(kind) => {
+                routes.add(kind.as_str().into(), handler.handler_name(), handler.concurrency_limit())
+            }
+            None => routes.set_fallback(handler.handler_name(), handler.concurrency_limit()),
+        }
+        let call: Box<dyn Call<O>> = Box::new(Decoding { decoder, handler });
+        let call = policy.into_iter().fold(call, |call, policy| Box::new(WithPolicy(call, policy)));
+        match kind {
+            Some(_) => self.calls.push(call),
+            None => self.fallback = Some(call),
+        }
+        self
+    }
+
+    fn call(&self, route: usize, context: Context) -> BoxFuture<'_, Result<O, HandlerError>> {
+        let envelope = self.envelope.as_ref().filter(|_| !self.rule.is_filled_in(context.message()));
+        self.calls[route - 1].call(context, envelope)
+    }
+
+    /// Handles a message whose route no consumer has found.
+    async fn find_and_call(&self, context: Context) -> Result<O, HandlerError> {
+        context.set_handled(false);
+        let message = context.message();
+        if let Some(lookup) = &self.lookup {
+            lookup.decode(message).await?;
+        }
+        let kind = match self.rule.choose(&self.routes, message, self.rule.read(message)) {
+            Choice::Route(route) => return self.call(route, context).await,
+            // A batch has the kind of its first message, and the others may have a route.
+            Choice::Unknown(kind) => refuse_spring_batch(message).map(|()| kind),
+            Choice::NoKind(reason) => Err(reason),
+        };
+        match (kind, self.ignore, &self.fallback) {
+            (Ok(kind), Some(output), _) => {
+                self.unknown.ignore(&kind, context.sighting());
+                Ok(output())
+            }
+            (_, _, Some(fallback)) => fallback.call(context, None).await,
+            (Ok(kind), None, None) => Err(self.unknown.refuse(&kind, context.sighting())),
+            (Err(reason), _, None) => Err(HandlerError::invalid_input(reason)),
+        }
+    }
+}
+
+impl<O> Default for Router<(), O> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: Send + Sync + 'static, O: Send + 'static> Handler<Undecoded> for Router<S, O> {
+    type Output = O;
+
+    // No `async fn`, because each layer of futures would copy the context.
+    fn handle(&self, _: Undecoded, context: Context) -> impl Future<Output = Result<O, HandlerError>> + Send {
+        match context.route().and_then(|found| self.routes.recall(found)) {
+            Some(route) => self.call(route, context),
+            None => Box::pin(self.find_and_call(context)),
+        }
+    }
+
+    fn routes(&self) -> Option<Arc<Routes>> {
+        Some(Arc::clone(&self.routes))
+    }
+}
+
+impl<S, O> fmt::Debug for Router<S, O> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").field("kinds", &self.routes).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,21 @@
+//! The tools for the people on call. The program `windlass` and the dashboard only present them.
+//!
+//! The modules are public at the top of the crate. The CLI is a separate crate, so what only it needs is `pub`, too. Those
+//! items are `#[doc(hidden)]`, and can change in any release.
+
+mod conditions;
+#[cfg(feature = "dashboard")]
+pub mod dashboard;
+pub mod dead_letters;
+mod failure;
+#[cfg(feature = "json")]
+pub mod json_lines;
+pub mod live;
+#[cfg(feature = "metrics")]
+pub mod metrics;
+pub mod overview;
+mod pacer;
+mod scope;
+#[doc(hidden)]
+pub mod transfer;
+mod wording;

@@ -1,0 +1,276 @@
+//! Queues in a browser: live counts, waiting messages, dead letters by cause, and repairs with a confirmation.
+//!
+//! The command `windlass dashboard` serves it. In your own service, it is a router for axum 0.8:
+//!
+//! ```no_run
+//! # async fn serve(broker: windlass::Broker, token: String) -> Result<(), Box<dyn std::error::Error>> {
+//! use windlass::dashboard::Dashboard;
+//! use windlass::overview::Overview;
+//!
+//! let dashboard = Dashboard::new(Overview::new(&broker).queues(["orders", "parcels"])).token(token);
+//! let service = axum::Router::new().nest("/queues", dashboard.router()?);
+//! axum::serve(tokio::net::TcpListener::bind("0.0.0.0:3000").await?, service).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! It shows only the queues of its [`Overview`], and needs no other server. `cargo run --example dashboard --features
+//! dashboard` shows it without a broker.
+//!
+//! # Access
+//!
+//! The dashboard shows payloads and can delete messages, so it does not start without one of these settings:
+//!
+//! | setting | a request is accepted if |
+//! |---|---|
+//! | [`token`](Dashboard::token) | it has the token, as the password of any user or after `Bearer`, or the browser has opened a page with `?token=…` |
+//! | [`behind_own_login`](Dashboard::behind_own_login) | your middleware has passed it on |
+//!
+//! Requests that another site has caused are always refused, except for following a link. The dashboard does not encrypt,
+//! so put a proxy with TLS in front of a token.
+//!
+//! # Load on the broker
+//!
+//! While a page is open, the dashboard counts the queues every 2 s, or less often if counting would take more than a
+//! fifth of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue
+//! or a dead letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
+//!
+//! The route `/metrics` has the [gauges](crate::overview::QueueMetrics) of the same counts. It needs the token, too,
+//! unless you set [`public_metrics`](Dashboard::public_metrics).
+
+mod access;
+mod actions;
+mod advice;
+mod chart;
+mod draft;
+mod editor;
+mod jobs;
+mod letters;
+mod marks;
+mod message;
+mod page;
+mod paging;
+mod queues;
+mod records;
+mod selection;
+mod text;
+mod waiting;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use axum::routing::{get, post};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use self::access::Access;
+use self::jobs::{Jobs, Task};
+use self::records::Records;
+use super::overview::monitor::Monitor;
+use super::overview::{Overview, QueueMetrics};
+use crate::clock::within;
+#[cfg(feature = "confluent-avro")]
+use crate::codec::RecordViewer;
+use crate::error::{Error, ErrorKind, Result};
+use crate::precompiled::Precompiled;
+
+/// The length of the shortest token.
+const MIN_TOKEN: usize = 16;
+
+/// The time for which the end of a dashboard waits for its requests and its runs.
+const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
+
+/// The settings of a dashboard.
+#[derive(Clone)]
+#[must_use = "this only describes a dashboard; call `serve` or `router`"]
+pub struct Dashboard {
+    overview: Overview,
+    access: Option<Access>,
+    has_public_metrics: bool,
+    is_read_only: bool,
+    records: Records,
+}
+
+/// The state that all requests share.
+struct App {
+    overview: Overview,
+    is_read_only: bool,
+    records: Records,
+    monitor: Arc<Monitor>,
+    jobs: Jobs,
+}
+
+impl Dashboard {
+    /// Describes a dashboard for these queues. It needs a [`token`](Self::token), or your [own login](Self::behind_own_login).
+    pub fn new(overview: Overview) -> Self {
+        Self {
+            overview,
+            access: None,
+            has_public_metrics: false,
+            is_read_only: false,
+            records: Records::default(),
+        }
+    }
+
+    /// Accepts each request that has this token, and no other. A browser asks for it as a password, unless the address
+    /// ends with `?token=…`.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.access = Some(Access::Token(token.into().into()));
+        self
+    }
+
+    /// Accepts all clients, because your service checks their login before the router.
+    pub fn behind_own_login(mut self) -> Self {
+        self.access = Some(Access::Delegated);
+        self
+    }
+
+    /// Serves `/metrics` without the token. They have the names and the counts of the queues, and no payload. Default: false.
+    pub fn public_metrics(mut self, are_public: bool) -> Self {
+        self.has_public_metrics = are_public;
+        self
+    }
+
+    /// Turns off all changes: redrives, purges, edits, and those of waiting messages and of queues. Default: false.
+    pub fn read_only(mut self, is_read_only: bool) -> Self {
+        self.is_read_only = is_read_only;
+        self
+    }
+
+    /// Shows bodies and keys as JSON if their schemas are in the registry of `viewer`. Needs the feature `confluent-avro`.
+    /// Default: only their schema ids and their bytes.
+    #[cfg(feature = "confluent-avro")]
+    pub fn record_viewer(mut self, viewer: RecordViewer) -> Self {
+        self.records.viewer = Some(viewer);
+        self
+    }
+
+    /// Returns the routes, which can be nested at any path. Dropping them stops the repairs that run.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` without a token or your own login, and for a token of fewer than 16 bytes.
+    pub fn router<S>(self) -> Result<Router<S>> {
+        self.build().map(|(router, _)| router)
+    }
+
+    /// Serves the dashboard until `stop` completes. Then stops the repairs that run.
+    ///
+    /// # Errors
+    ///
+    /// Like [`router`](Self::router). `Invalid` for a listener on another address than loopback without a token.
+    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<()> {
+        let token = CancellationToken::new();
+        let mut serving = self.serve_boxed(listener, token.clone());
+        tokio::select! {
+            biased;
+            served = &mut serving => return served,
+            () = stop => token.cancel(),
+        }
+        serving.await
+    }
+
+    #[inline(never)]
+    fn serve_boxed(self, listener: TcpListener, stop: CancellationToken) -> Precompiled<'static, Result<()>> {
+        Box::pin(async move {
+            let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
+            self.check(listener.local_addr().map_err(failed)?)?;
+            let (router, app) = self.build()?;
+            let serving = axum::serve(listener, router).with_graceful_shutdown(app.jobs.stopping());
+            let mut serving = std::pin::pin!(serving.into_future());
+            tokio::select! {
+                served = &mut serving => return served.map_err(failed),
+                () = stop.cancelled() => {}
+            }
+            let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
+            within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+        })
+    }
+
+    /// Returns the error that [`serve`](Self::serve) would return for a listener on this address.
+    ///
+    /// # Errors
+    ///
+    /// Like `serve`.
+    pub fn check(&self, address: SocketAddr) -> Result<()> {
+        if matches!(self.access, Some(Access::Token(_))) || address.ip().to_canonical().is_loopback() {
+            return self.access().map(drop);
+        }
+        Err(invalid(format!(
+            "{address} is reachable from other machines, so authentication is required; set a token, or listen on 127.0.0.1"
+        )))
+    }
+
+    fn access(&self) -> Result<Access> {
+        match &self.access {
+            None => Err(invalid(
+                "the dashboard has no login, so anyone who reaches it could read and delete messages; set \
+                 `Dashboard::token`, or `Dashboard::behind_own_login` if your service checks logins"
+                    .into(),
+            )),
+            Some(Access::Token(token)) if token.len() < MIN_TOKEN => Err(invalid(format!(
+                "the dashboard token is too short; use at least {MIN_TOKEN} random characters"
+            ))),
+            Some(access) => Ok(access.clone()),
+        }
+    }
+
+    fn build<S>(self) -> Result<(Router<S>, Arc<App>)> {
+        let access = self.access()?;
+        let Self { overview, has_public_metrics, is_read_only, records, .. } = self;
+        let (monitor, jobs) = (Arc::new(Monitor::new(overview.clone())), Jobs::new(overview.broker.clock()));
+        let app = Arc::new(App { overview, is_read_only, records, monitor, jobs });
+        let guard = axum::middleware::from_fn_with_state((access, is_read_only), access::guard);
+        let metrics = if has_public_metrics { get(metrics) } else { get(metrics).route_layer(guard.clone()) };
+        // All pages are side by side, so that relative links work behind any prefix.
+        let router = Router::new()
+            .route("/style.css", get(page::style))
+            .route("/script.js", get(page::script))
+            .route("/overview", get(queues::overview))
+            .route("/overview-live", get(queues::overview_live))
+            .route("/queue", get(letters::queue))
+            .route("/queue-live", get(queues::queue_live))
+            .route("/letter", get(letters::letter))
+            .route("/messages", get(waiting::list))
+            .route("/message", get(waiting::one))
+            .route("/edit", get(editor::form))
+            .route("/plan-edit", post(editor::plan))
+            .route("/plan-redrive", actions::plan(Task::Redrive))
+            .route("/plan-purge", actions::plan(Task::Purge))
+            .route("/plan-run-now", actions::plan(Task::RunNow))
+            .route("/plan-delete", actions::plan(Task::Delete))
+            .route("/plan-empty", actions::plan(Task::Empty))
+            .route("/plan-delete-queue", actions::plan(Task::DeleteQueue))
+            .route("/job", get(actions::job))
+            .route("/job-live", get(actions::job_live))
+            .route("/run", post(actions::run))
+            .route("/stop", post(actions::stop))
+            .route_layer(guard)
+            // The guard does not cover the routes after it.
+            .route("/metrics", metrics)
+            .route("/", get(page::start));
+        Ok((router.with_state(Arc::clone(&app)), app))
+    }
+}
+
+async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
+}
+
+impl fmt::Debug for Dashboard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dashboard")
+            .field("overview", &self.overview)
+            .field("is_read_only", &self.is_read_only)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,292 @@
+//! The pages that read dead letters: those of a queue, and a single one.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use askama::Template;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use tokio_util::sync::CancellationToken;
+
+use super::message::MessagePage;
+use super::page::{Failure, Frame, Page, render};
+use super::paging::{Paged, Pager};
+use super::queues::Cards;
+use super::selection::Selection;
+use super::text::{self, ago, number, start};
+use super::{App, actions};
+use crate::broker::Broker;
+use crate::codec::queue::dead_letter_queue;
+use crate::error::{Chain, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::DeadLetter;
+use crate::tools::conditions::kind_of;
+use crate::tools::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally};
+use crate::tools::overview::QueueStatus;
+
+/// The number of dead letters that a page reads, unless the user asks for all.
+const SAMPLE: usize = 10_000;
+
+/// The same on RabbitMQ and SQS, which can show a message only by delivering it, and for custom drivers, which may have to.
+const DELIVERED_SAMPLE: usize = 1_000;
+
+/// The number of groups on a page.
+const GROUPS: usize = 20;
+
+/// The number of kinds that are shown for one group.
+const KINDS: usize = 10;
+
+#[derive(Template)]
+#[template(path = "queue.html")]
+struct QueuePage {
+    frame: Frame,
+    selection: Selection,
+    cards: Cards,
+    job: Option<String>,
+    /// The queue that has the dead letters, unless it has the usual name.
+    place: Option<String>,
+    /// A further queue with dead letters, which the page does not read.
+    other_place: Option<String>,
+    /// The dead letters, or the reason why there are none to show.
+    found: Result<Found, String>,
+}
+
+struct Found {
+    summary: Summary,
+    /// True if a match has a kind.
+    has_kinds: bool,
+    /// True if a row has a key.
+    has_keys: bool,
+    has_priorities: bool,
+    groups: Groups,
+    rows: Vec<Row>,
+    /// The positions of the rows among the matches.
+    range: String,
+    previous: Option<String>,
+    next: Option<String>,
+}
+
+/// A table of the largest groups.
+#[derive(Template)]
+#[template(path = "groups.html")]
+pub(super) struct Groups {
+    rows: Vec<GroupRow>,
+    has_kinds: bool,
+    total: u64,
+    /// Describes the groups that are left out.
+    more: Option<String>,
+}
+
+struct GroupRow {
+    url: Option<String>,
+    cause: String,
+    error: String,
+    kinds: Vec<KindCount>,
+    /// The number of dead letters that `kinds` does not count.
+    others: u64,
+    count: u64,
+    last: String,
+}
+
+struct KindCount {
+    url: Option<String>,
+    kind: String,
+    count: u64,
+}
+
+struct Row {
+    /// Selects only this dead letter.
+    only: Selection,
+    id: String,
+    key: String,
+    priority: Option<u8>,
+    kind: String,
+    cause: String,
+    error: String,
+    attempts: String,
+    age: String,
+}
+
+impl App {
+    /// Returns the first selected dead letter.
+    pub(super) async fn dead_letter(&self, selection: &Selection) -> Result<Message, Failure> {
+        let read = |letters: DeadLetters| async move {
+            let mut first = None;
+            let keep = |message| {
+                first = Some(message);
+                ControlFlow::Break(())
+            };
+            letters.scan(keep).await.map(|_| first)
+        };
+        let message = self.look(&self.idle_status(selection).await?, selection, read).await;
+        message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
+            let text = "It was redriven or deleted, or another consumer is holding it.";
+            self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
+        })
+    }
+
+    /// Reads dead letters, until the request ends.
+    async fn look<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        selection: &Selection,
+        read: impl FnOnce(DeadLetters) -> F,
+    ) -> Result<T> {
+        let stop: CancellationToken = self.jobs.stop_signal();
+        let work = read(selection.letters(&self.overview).until(stop.clone().cancelled_owned()));
+        self.jobs.in_turn(status, stop, work).await
+    }
+}
+
+pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
+    selection.list = None;
+    // An id is looked up in all groups, also after a click on one.
+    selection.kind.take_if(|_| !selection.id.is_empty());
+    let status = app.status(&selection).await?;
+    let (job, outage) = (app.jobs.running_on(&status), app.last_board(|board, now| board.outage(now)).await);
+    let found = match (&job, outage) {
+        (Some(_), _) => {
+            Err("Dead letters cannot be shown while an action is running on this queue.".to_owned())
+        }
+        (_, Some(_)) => Err("The dead letters cannot be read while the broker is unreachable.".to_owned()),
+        _ => find(&app, &status, &selection).await.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => describe_missing(&app.overview.broker, &status),
+            _ => Chain(&error).to_string(),
+        }),
+    };
+    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
+    Ok(render(&QueuePage {
+        frame: app.frame(),
+        cards,
+        job: job.map(|job| job.url("job")),
+        place: status.dead_letter_queue.filter(|name| *name != dead_letter_queue(&selection.name)),
+        other_place: status.other_dead_letter_queue,
+        selection,
+        found,
+    }))
+}
+
+fn describe_missing(broker: &Broker, status: &QueueStatus) -> String {
+    let name = status.dead_letter_queue.clone().unwrap_or_else(|| dead_letter_queue(&status.queue));
+    let missing = format!("The dead-letter queue {name} does not exist.");
+    if broker.system() != "rabbitmq" {
+        return missing;
+    }
+    let or_look_up =
+        if broker.has_catalog() { "" } else { ", or pass --admin-url to let the dashboard find it" };
+    format!(
+        "{missing} If a dead-letter exchange sends the dead letters to another queue, name that with \
+         --dead-letter-queue (in an embedded dashboard, with Overview::options){or_look_up}."
+    )
+}
+
+/// Counts the matches and keeps one page of them, in one scan.
+async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<Found> {
+    let (all, now) = (selection.all(), app.monitor.clock.wall());
+    let (mut tally, mut pager) = (Tally::default(), Pager::new(selection));
+    let sample = match app.overview.broker.live_facts().no_listing {
+        _ if selection.read_all => None,
+        Some(_) => Some(DELIVERED_SAMPLE),
+        None => Some(SAMPLE),
+    };
+    let read = |letters: DeadLetters| async move {
+        let letters = sample.into_iter().fold(letters, DeadLetters::sample);
+        let note = |message| {
+            tally.add(&message);
+            pager.add(&message, || Row::new(&message, &all, now));
+            ControlFlow::Continue(())
+        };
+        let summary = letters.scan(note).await?;
+        Ok((tally.finish(summary), pager.finish()))
+    };
+    let (breakdown, Paged { rows, range, previous, next }) = app.look(status, selection, read).await?;
+    Ok(Found {
+        summary: breakdown.summary,
+        has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
+        has_keys: rows.iter().any(|row| !row.key.is_empty()),
+        has_priorities: rows.iter().any(|row| row.priority.is_some()),
+        groups: Groups::new(&breakdown, Some(selection), now),
+        rows,
+        range,
+        previous,
+        next,
+    })
+}
+
+pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
+    if let Some(job) = app.jobs.running_on(&app.status(&selection).await?) {
+        return Ok(actions::show(&job));
+    }
+    let message = &app.dead_letter(&selection).await?;
+    let letter = DeadLetter::of(message);
+    let letter = letter.as_ref();
+    let facts = [
+        ("Kind", kind_of(message, letter).map(Into::into)),
+        ("Cause", Some(letter.map_or("unknown cause", |letter| letter.cause.code()).into())),
+        ("Last error", letter.and_then(|letter| letter.cause.detail()).map(Into::into)),
+        ("Attempts", letter.map(|letter| letter.attempts.to_string())),
+        ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), app.monitor.clock.wall()))),
+    ];
+    Ok(render(&MessagePage::new(&app, &selection.of_list(None), selection.whole, message, facts).await))
+}
+
+impl Row {
+    fn new(message: &Message, all: &Selection, now: SystemTime) -> Self {
+        let letter = DeadLetter::of(message);
+        let letter = letter.as_ref();
+        Self {
+            only: all.only(message),
+            id: text::id(message, 60),
+            key: start(&message.key().unwrap_or_default(), 60),
+            priority: message.priority(),
+            kind: start(kind_of(message, letter).unwrap_or_default(), 60),
+            cause: start(letter.map_or("unknown cause", |letter| letter.cause.code()), 128),
+            error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
+            attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
+            age: ago(letter.map(|letter| letter.at), now),
+        }
+    }
+}
+
+impl Groups {
+    /// With a selection, each group leads to its dead letters, and so does each kind in it.
+    pub(super) fn new(
+        Breakdown { groups, summary }: &Breakdown,
+        selection: Option<&Selection>,
+        now: SystemTime,
+    ) -> Self {
+        let select = |group: &CauseGroup| {
+            selection.filter(|_| !group.is_rest).map(|selection| selection.in_group(group))
+        };
+        let kind = |group: &CauseGroup, (kind, count): &(String, u64)| KindCount {
+            url: select(group).map(|group| Selection { message_kind: kind.clone(), ..group }.url("queue")),
+            kind: start(kind, 60),
+            count: *count,
+        };
+        let row = |group: &CauseGroup| GroupRow {
+            url: select(group).map(|group| group.url("queue")),
+            cause: group
+                .cause
+                .as_deref()
+                .unwrap_or(if group.is_rest { "other causes" } else { "unknown cause" })
+                .into(),
+            error: if group.is_rest {
+                "other errors".into()
+            } else {
+                start(group.error.as_deref().unwrap_or_default(), 300)
+            },
+            kinds: group.kinds.iter().take(KINDS).map(|entry| kind(group, entry)).collect(),
+            others: group.count - group.kinds.iter().take(KINDS).map(|(_, count)| count).sum::<u64>(),
+            count: group.count,
+            last: ago(group.last_at, now),
+        };
+        let (shown, others) = groups.split_at(groups.len().min(GROUPS));
+        let more = (!others.is_empty()).then(|| {
+            let count = text::letters(others.iter().map(|group| group.count).sum());
+            format!("Not shown: {count} in smaller groups. Search by cause or error to see them.")
+        });
+        let has_kinds = shown.iter().any(|group| !group.kinds.is_empty());
+        Self { rows: shown.iter().map(row).collect(), has_kinds, total: summary.done, more }
+    }
+}

@@ -1,0 +1,253 @@
+//! The live counts: of all queues, and of one.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Instant;
+
+use askama::Template;
+use axum::extract::{Query, State};
+use axum::response::Response;
+
+use super::App;
+use super::advice::advice;
+use super::chart::Chart;
+use super::page::{Frame, render};
+use super::selection::{List, Selection};
+use super::text::{self, number};
+use crate::error::text::age;
+use crate::error::{Chain, Escaped};
+use crate::tools::overview::monitor::{Board, Fault};
+use crate::tools::overview::{Count, Counts, Flow, History, QueueStatus, Verdict};
+
+type Number = fn(&Counts) -> Count;
+
+/// The label, the style and the source of each number.
+const NUMBERS: [(&str, &str, Number); 4] = [
+    ("Ready", "ready", Counts::ready),
+    ("Delayed", "delayed", Counts::delayed),
+    ("In flight", "in-flight", Counts::in_flight),
+    ("Dead letters", "dead", Counts::dead_letters),
+];
+
+const UNKNOWN: &str = "?";
+
+/// The numbers of one history, with their charts.
+#[derive(Template)]
+#[template(path = "cards.html")]
+pub(super) struct Cards {
+    fault: Option<Fault>,
+    /// The title and the text of the warning for a queue that needs a look.
+    warning: Option<(String, &'static str)>,
+    remark: Option<String>,
+    /// The queues whose verdict is not known yet.
+    measuring: Option<String>,
+    max_per_key: Option<usize>,
+    /// Each with its number of messages, and the URL that lists them.
+    busiest_keys: Vec<(String, String, Option<String>)>,
+    note: String,
+    cards: Vec<Card>,
+}
+
+struct Card {
+    cell: Cell,
+    chart: Chart,
+    caption: String,
+}
+
+struct Cell {
+    label: &'static str,
+    style: &'static str,
+    value: String,
+    /// True for 0, and without a number.
+    is_faint: bool,
+}
+
+struct Row {
+    selection: Selection,
+    /// Each with the URL of its list, if it has one.
+    cells: Vec<(Cell, Option<String>)>,
+    verdict: Verdict,
+    is_measuring: bool,
+    /// True if it has unfinished messages.
+    is_busy: bool,
+    /// Each with its label.
+    rates: [(&'static str, String); 2],
+    trend: Option<String>,
+    remark: Option<String>,
+    oldest: String,
+    chart: Chart,
+    error: Option<String>,
+    /// The URL of the redrive or the purge that runs.
+    job: Option<String>,
+}
+
+#[derive(Template)]
+#[template(path = "queues.html")]
+struct Queues {
+    cards: Cards,
+    rows: Vec<Row>,
+    uncounted: usize,
+    warnings: u64,
+}
+
+#[derive(Template)]
+#[template(path = "overview.html")]
+struct OverviewPage {
+    frame: Frame,
+    queues: Queues,
+}
+
+pub(super) async fn overview(State(app): State<Arc<App>>) -> Response {
+    let queues = app.board(|board, now| Queues::new(&app, board, now)).await;
+    render(&OverviewPage { frame: app.frame(), queues })
+}
+
+pub(super) async fn overview_live(State(app): State<Arc<App>>) -> Response {
+    render(&app.board(|board, now| Queues::new(&app, board, now)).await)
+}
+
+pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Response {
+    render(&app.board(|board, now| Cards::of_queue(board, &selection, now)).await)
+}
+
+impl Queues {
+    fn new(app: &App, board: &Board, now: Instant) -> Self {
+        let fault = board.fault(now);
+        let listable = app.frame().lists;
+        let row = |status: &QueueStatus| {
+            let counts = status.counts.as_ref().ok().filter(|_| fault.is_none());
+            let selection = Selection::of(&status.queue, status.group.as_deref());
+            let lists = [Some(List::Ready), Some(List::Delayed), Some(List::InFlight), None];
+            let with_url = |(cell, list): (Cell, Option<List>)| {
+                let has_list = !cell.is_faint && list.is_none_or(|list| listable.contains(&list));
+                (cell, has_list.then(|| selection.of_list(list).list_url()))
+            };
+            Row {
+                cells: cells(counts).into_iter().zip(lists).map(with_url).collect(),
+                selection,
+                verdict: counts.map_or(Verdict::Unknown, |_| status.verdict),
+                is_measuring: counts.is_some() && status.is_measuring,
+                is_busy: counts
+                    .is_some_and(|counts| counts.backlog() > 0 || counts.delayed().value() > Some(0)),
+                rates: rates(counts.and(status.flow)),
+                trend: counts.and(status.trend).and_then(text::trend),
+                remark: counts.and(status.remark()),
+                oldest: counts.and_then(oldest).unwrap_or(UNKNOWN.into()),
+                chart: Chart::new(board.history(status), NUMBERS[0].2, now),
+                error: status
+                    .counts
+                    .as_ref()
+                    .err()
+                    .filter(|_| fault.is_none())
+                    .map(|error| Chain(error).to_string()),
+                job: app.jobs.running_on(status).map(|job| job.url("job")),
+            }
+        };
+        let mut rows: Vec<_> = board.queues.iter().map(row).collect();
+        rows.sort_by_key(|Row { verdict, is_measuring, is_busy, .. }| {
+            let is_stuck = matches!(verdict, Verdict::Stuck(_));
+            Reverse((is_stuck, verdict.is_warning(), *is_measuring, *is_measuring && *is_busy))
+        });
+        let warnings = rows.iter().filter(|row| row.verdict.is_warning()).count() as u64;
+        let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
+        let mut cards = Cards::new(board, &board.totals, fault, now);
+        let measuring = rows.iter().filter(|row| row.is_measuring).count() as u64;
+        cards.measuring = (measuring > 0).then(|| text::several(measuring, "queue"));
+        Self { rows, uncounted, warnings, cards }
+    }
+}
+
+impl Cards {
+    pub(super) fn of_queue(board: &Board, selection: &Selection, now: Instant) -> Self {
+        let Some(status) = board.find(&selection.name, selection.group()) else {
+            let gone = Fault { title: "The queue no longer exists", text: "It was deleted.".into() };
+            return Self::new(board, &History::new(), board.fault(now).or(Some(gone)), now);
+        };
+        let error = status.counts.as_ref().err();
+        let own = error
+            .map(|error| Fault { title: "This queue cannot be counted", text: Chain(error).to_string() });
+        let mut cards = Self::new(board, board.history(status), board.fault(now).or(own), now);
+        if let (Ok(counts), None) = (&status.counts, &cards.fault) {
+            cards.measuring = status.is_measuring.then(|| "this queue".into());
+            cards.warning = advice(status.verdict);
+            cards.remark = status.remark();
+            cards.max_per_key = status.max_per_key;
+            cards.busiest_keys = status
+                .busiest_keys
+                .iter()
+                .map(|(key, count)| (Escaped(key).to_string(), number(*count), selection.url_of_key(key)))
+                .collect();
+            let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
+            let consumers = counts.has_consumers.filter(|_| status.stuck.is_none());
+            let consumers = consumers.map(|has| {
+                if has { "The queue has a consumer." } else { "The queue has no consumer." }.into()
+            });
+            cards.note = Vec::from_iter(
+                [describe_flow(status)].into_iter().chain(trend).chain(consumers).chain([cards.note]),
+            )
+            .join(" ");
+        }
+        cards
+    }
+
+    fn new(board: &Board, history: &History, fault: Option<Fault>, now: Instant) -> Self {
+        let none = board.queues.is_empty().then(Counts::default);
+        let counts = history.back().and_then(|(_, counts)| *counts).or(none).filter(|_| fault.is_none());
+        let card = |(cell, (.., number)): (Cell, (_, _, Number))| {
+            let chart = Chart::new(history, number, now);
+            let caption = match &*cell.value {
+                UNKNOWN => "unknown".into(),
+                value if value.starts_with('~') => format!("approximate, peak {}", self::number(chart.peak)),
+                _ => format!("peak {} in {}", self::number(chart.peak), age(chart.span)),
+            };
+            Card { cell, chart, caption }
+        };
+        let counted = board.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
+        let counted = counted.map(|elapsed| format!("Last counted {} ago.", age(elapsed)));
+        let oldest = counts
+            .and_then(|counts| counts.oldest_unfinished.max(counts.oldest_retry))
+            .map(|oldest| format!("The oldest unfinished message has waited for {}.", age(oldest)));
+        let note = Vec::from_iter(oldest.into_iter().chain(counted)).join(" ");
+        Self {
+            fault,
+            measuring: None,
+            warning: None,
+            remark: None,
+            max_per_key: None,
+            busiest_keys: Vec::new(),
+            note,
+            cards: cells(counts.as_ref()).into_iter().zip(NUMBERS).map(card).collect(),
+        }
+    }
+}
+
+fn cells(counts: Option<&Counts>) -> [Cell; 4] {
+    NUMBERS.map(|(label, style, read)| {
+        let count = counts.map_or(Count::Unknown, read);
+        Cell {
+            label,
+            style,
+            value: text::cell(count),
+            is_faint: count.value().is_none_or(|count| count == 0),
+        }
+    })
+}
+
+fn rates(flow: Option<Flow>) -> [(&'static str, String); 2] {
+    [("In/s", flow.map(|flow| flow.in_per_second)), ("Out/s", flow.map(|flow| flow.out_per_second))]
+        .map(|(label, rate)| (label, rate.map_or(UNKNOWN.into(), text::rate)))
+}
+
+fn oldest(counts: &Counts) -> Option<String> {
+    counts.oldest_unfinished.max(counts.oldest_retry).map(age).or((counts.backlog() == 0).then(|| "–".into()))
+}
+
+fn describe_flow(status: &QueueStatus) -> String {
+    match status.flow {
+        Some(flow) => {
+            format!("In: {}/s. Out: {}/s.", text::rate(flow.in_per_second), text::rate(flow.out_per_second))
+        }
+        None if status.has_counters() => "The rates are being measured.".into(),
+        None => "The rates are unknown, because the broker does not report acks for this queue.".into(),
+    }
+}

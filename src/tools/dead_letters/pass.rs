@@ -1,0 +1,343 @@
+//! Passes once through a dead-letter queue with a source.
+//!
+//! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
+//! moving to the end of the queue. At last, the others follow them, so that a limit still deletes the oldest first. Those of
+//! other queues are held for as long as possible, because they have other readers.
+//!
+//! If the queue is sorted by priority, a copy only goes to the end of its own priority. That leaves a queue without mixed
+//! priorities as it was. A copy or a newcomer that arrives ahead of unseen dead letters is in their way, and moves behind
+//! all priorities when it must make room for them.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+
+use super::overrun::Overrun;
+use super::overtaking::Overtaking;
+use super::stock::Stock;
+use crate::broker::LiveFacts;
+use crate::clock::{Clock, after, within};
+use crate::error::Result;
+use crate::message::Message;
+use crate::source::{DeadLetter, Delivery, Health, MessageSource, Nack};
+use crate::tools::conditions::fingerprint;
+
+/// The limits for held dead letters.
+const MAX_HELD: usize = 1_000;
+const MAX_HELD_BYTES: usize = 32 << 20;
+const MAX_HELD_TIME: Duration = Duration::from_secs(600);
+const MAX_NEIGHBOURS: usize = 10_000;
+
+/// The number of newcomers without a priority after which a pass expects no overtaken dead letter beyond its count,
+/// unless it has seen priorities. Most queues have none, and each newcomer must be requeued.
+const MAX_PLAIN_NEWCOMERS: usize = 100;
+
+/// A pass ends early if no dead letter arrives for this time, because another consumer took the rest.
+const IDLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The same if only newcomers arrive. Many of them can be ahead of the rest, so it is longer.
+const CROWDED_LIMIT: Duration = Duration::from_secs(60);
+
+/// Beyond its count, a pass ends if no earlier dead letter arrives for this time.
+const QUIET: Duration = Duration::from_secs(3);
+
+/// The time in which an overtaken dead letter arrives. The queue has it ready, so it is usually prefetched.
+const READY: Duration = Duration::from_millis(250);
+
+/// The causes of messages that the broker has dead-lettered. A copy would lack the origin that the broker has recorded.
+const CAUSES_OF_BROKERS: [&str; 6] =
+    ["rejected", "expired", "maxlen", "delivery_limit", "max_receive_count", "unknown"];
+
+struct Held {
+    delivery: Delivery,
+    fingerprint: u64,
+    since: Instant,
+    /// True if it has arrived ahead of dead letters that were in the queue before it.
+    is_in_the_way: bool,
+}
+
+pub(super) struct Pass<'a> {
+    source: &'a dyn MessageSource,
+    clock: &'a dyn Clock,
+    total: u64,
+    unseen: u64,
+    /// The dead letters that stay, oldest first, and their total size.
+    held: VecDeque<Held>,
+    held_bytes: usize,
+    neighbours: Vec<Delivery>,
+    neighbour_bytes: usize,
+    renewed_at: Instant,
+    /// The number of copies at the end of the queue for each fingerprint, and how many have just arrived in a row.
+    moved: HashMap<u64, u64>,
+    repeats: u64,
+    /// The arrival of the first newcomer since the pass has last got any further.
+    only_newcomers_since: Option<Instant>,
+    /// True if the unseen dead letters cannot be reached.
+    is_stuck: bool,
+    /// Set while the pass must look beyond a count that lags.
+    overrun: Option<Overrun>,
+    /// Set if the queue is sorted by priority.
+    overtaking: Option<Overtaking>,
+    /// True once no overtaken dead letter is to be expected beyond the count.
+    has_looked_beyond: bool,
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn new(
+        source: &'a dyn MessageSource,
+        clock: &'a dyn Clock,
+        stock: Stock,
+        facts: LiveFacts,
+        planned: Option<Arc<HashSet<u64>>>,
+    ) -> Self {
+        Self {
+            source,
+            clock,
+            total: stock.known,
+            unseen: stock.known,
+            held: VecDeque::new(),
+            held_bytes: 0,
+            neighbours: Vec::new(),
+            neighbour_bytes: 0,
+            renewed_at: clock.now(),
+            moved: HashMap::new(),
+            repeats: 0,
+            only_newcomers_since: None,
+            is_stuck: false,
+            overrun: stock.lags.then(|| Overrun::new(clock.wall())),
+            overtaking: facts.sorts_by_priority.then(|| Overtaking::new(clock.wall(), planned)),
+            has_looked_beyond: false,
+        }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        let has_doubts =
+            self.overtaking.as_ref().is_some_and(Overtaking::has_doubts) && !self.has_looked_beyond;
+        self.unseen == 0 && self.overrun.is_none() && !has_doubts
+    }
+
+    /// Returns true for a dead letter that has arrived since the start.
+    pub(super) fn is_newcomer(&self, message: &Message) -> bool {
+        let overtaking = self.overtaking.as_ref();
+        if self.unseen > 0 {
+            return !self.stands_for_twin(message)
+                && overtaking.is_some_and(|overtaking| overtaking.has_overtaken(message, self.clock.wall()));
+        }
+        self.moved.contains_key(&fingerprint(message))
+            || self.overrun.as_ref().is_some_and(|overrun| overrun.is_newcomer(message))
+            || overtaking.is_some_and(|overtaking| !overtaking.was_overtaken(message))
+    }
+
+    /// Returns true for a copy that must be counted, because an equal dead letter was taken for it, and was not.
+    fn stands_for_twin(&self, message: &Message) -> bool {
+        self.is_put_back(message) && !self.moved.contains_key(&fingerprint(message))
+    }
+
+    fn is_put_back(&self, message: &Message) -> bool {
+        self.overtaking.as_ref().is_some_and(|pass| pass.put_back.is_on(message))
+    }
+
+    fn is_redriven(&self, message: &Message) -> bool {
+        self.overtaking.as_ref().is_some_and(|pass| pass.redriven.is_on(message))
+    }
+
+    /// Keeps a newcomer in the queue, without counting it.
+    pub(super) fn skip(&mut self, delivery: Delivery, is_neighbour: bool) {
+        if self.unseen == 0 {
+            return self.skip_beyond_count(delivery);
+        }
+        let fingerprint = fingerprint(&delivery.message);
+        // The number of these two has a bound. Other newcomers can keep arriving.
+        if self.is_redriven(&delivery.message) || self.note_repeat(fingerprint) {
+            self.only_newcomers_since = None;
+        } else {
+            self.is_stuck = self.time_among_newcomers() >= CROWDED_LIMIT;
+        }
+        if is_neighbour && !self.may_move_neighbour(&delivery.message) {
+            self.hold_neighbour(delivery);
+        } else {
+            self.hold(delivery, fingerprint, true);
+        }
+    }
+
+    /// Nothing moves for the sake of dead letters that may not exist. If priorities can hide some, a limit ends the pass early.
+    fn skip_beyond_count(&mut self, delivery: Delivery) {
+        let message = &delivery.message;
+        let has_priorities = self.overtaking.as_ref().is_some_and(Overtaking::has_priorities);
+        let has_enough_plain = message.priority().is_none() && self.neighbours.len() >= MAX_PLAIN_NEWCOMERS;
+        self.has_looked_beyond |= self.is_put_back(message);
+        // The number of the pass's own copies has a bound.
+        if has_priorities && (self.is_redriven(message) || self.moved.contains_key(&fingerprint(message))) {
+            self.only_newcomers_since = None;
+        }
+        self.neighbour_bytes += message.size();
+        self.neighbours.push(delivery);
+        let has_waited = self.time_among_newcomers() >= QUIET;
+        if has_waited {
+            self.overrun = None;
+        }
+        let gives_up = has_waited || self.is_full_of_neighbours();
+        self.has_looked_beyond |= !has_priorities && (gives_up || has_enough_plain);
+        self.is_stuck = has_priorities && gives_up || self.neighbours.len() >= MAX_NEIGHBOURS;
+    }
+
+    /// Notes a newcomer, and returns the time for which nothing else has arrived.
+    fn time_among_newcomers(&mut self) -> Duration {
+        let now = self.clock.now();
+        now - *self.only_newcomers_since.get_or_insert(now)
+    }
+
+    /// Notes that no further dead letter arrives. Returns true if that completes the pass.
+    pub(super) fn run_dry(&mut self) -> bool {
+        if !self.is_stuck && self.source.health() == Health::Ready {
+            self.overrun = None;
+            self.has_looked_beyond = true;
+        }
+        self.is_complete()
+    }
+
+    /// Returns the next delivery, or `None` if the pass cannot get any further. Cancel safe.
+    pub(super) async fn receive(&self) -> Result<Option<Delivery>> {
+        if self.is_stuck {
+            return Ok(None);
+        }
+        // Dead letters that stay must return before their leases end.
+        let lease = self.source.capabilities().lease.filter(|_| self.held.len() + self.neighbours.len() > 0);
+        let limit = match self.unseen {
+            0 if self.overrun.is_some() => QUIET,
+            0 => READY,
+            _ => IDLE_LIMIT,
+        };
+        let limit = lease.map_or(limit, |lease| limit.min(lease / 4));
+        within(self.clock, limit, self.source.receive()).await.transpose()
+    }
+
+    /// Counts a dead letter that leaves the queue. Returns it in a form that the pass recognizes if it fails again.
+    pub(super) fn take(&mut self, mut delivery: Delivery) -> Delivery {
+        self.count_seen(&delivery.message);
+        if let Some(overrun) = &mut self.overrun {
+            overrun.note_taken(&delivery.message);
+        }
+        if let Some(overtaking) = &self.overtaking {
+            delivery.message = overtaking.redriven.put_on(delivery.message);
+        }
+        delivery
+    }
+
+    fn count_seen(&mut self, message: &Message) {
+        match &mut self.overtaking {
+            Some(overtaking) if self.unseen > 0 => overtaking.note_within_count(message),
+            Some(overtaking) => overtaking.note_beyond_count(),
+            None => {}
+        }
+        self.unseen = self.unseen.saturating_sub(1);
+        self.repeats = 0;
+        self.only_newcomers_since = None;
+    }
+
+    /// Returns true if the pass has moved a dead letter with this fingerprint, whose copy has now arrived.
+    fn note_repeat(&mut self, fingerprint: u64) -> bool {
+        let Some(copies) = self.moved.remove(&fingerprint) else { return false };
+        if copies > 1 {
+            self.moved.insert(fingerprint, copies - 1);
+        }
+        // A dead letter arrives at most once more before it is behind all priorities.
+        self.repeats += 1;
+        self.is_stuck = self.repeats > self.total;
+        self.only_newcomers_since = None;
+        true
+    }
+
+    /// Keeps a dead letter in the queue. Returns false if the pass has seen it before.
+    pub(super) fn keep(&mut self, delivery: Delivery) -> bool {
+        let fingerprint = fingerprint(&delivery.message);
+        let is_repeat = self.note_repeat(fingerprint);
+        if !is_repeat {
+            self.count_seen(&delivery.message);
+        }
+        self.hold(delivery, fingerprint, is_repeat);
+        !is_repeat
+    }
+
+    /// Like [`keep`](Self::keep), for a dead letter of another queue.
+    pub(super) fn keep_neighbour(&mut self, delivery: Delivery) -> bool {
+        if self.may_move_neighbour(&delivery.message) {
+            return self.keep(delivery);
+        }
+        self.count_seen(&delivery.message);
+        self.hold_neighbour(delivery);
+        true
+    }
+
+    fn is_full_of_neighbours(&self) -> bool {
+        self.neighbours.len() >= MAX_NEIGHBOURS || self.neighbour_bytes >= MAX_HELD_BYTES
+    }
+
+    fn may_move_neighbour(&self, message: &Message) -> bool {
+        let is_copyable = |letter: DeadLetter| {
+            !letter.queue.is_empty() && !CAUSES_OF_BROKERS.contains(&letter.cause.code())
+        };
+        self.is_full_of_neighbours() && DeadLetter::of(message).is_some_and(is_copyable)
+    }
+
+    fn hold(&mut self, delivery: Delivery, fingerprint: u64, is_in_the_way: bool) {
+        self.held_bytes += delivery.message.size();
+        self.held.push_back(Held { delivery, fingerprint, since: self.clock.now(), is_in_the_way });
+    }
+
+    fn hold_neighbour(&mut self, delivery: Delivery) {
+        self.is_stuck |= self.neighbours.len() >= MAX_NEIGHBOURS;
+        self.neighbour_bytes += delivery.message.size();
+        self.neighbours.push(delivery);
+    }
+
+    /// Returns a held dead letter that must move to the end of the queue now.
+    pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
+        let is_late = after(self.held.front()?.since, self.max_held_time()) <= self.clock.now();
+        let follows_older = self.is_complete() && !self.moved.is_empty();
+        if !is_late && !follows_older && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
+            return None;
+        }
+        let Held { mut delivery, fingerprint: mut moved, is_in_the_way, .. } = self.held.pop_front()?;
+        self.held_bytes -= delivery.message.size();
+        // Equal dead letters without an id would be taken for the copy, so it gets a new id.
+        if delivery.message.is_unnamed() && self.held.iter().any(|other| other.fingerprint == moved) {
+            delivery.message = delivery.message.into_copy();
+            moved = fingerprint(&delivery.message);
+        }
+        if let Some(overtaking) = self.overtaking.as_ref().filter(|_| is_in_the_way && self.unseen > 0) {
+            delivery.message = overtaking.put_back.put_on(delivery.message).behind_all();
+        }
+        *self.moved.entry(moved).or_default() += 1;
+        Some(delivery)
+    }
+
+    /// Renews the leases of the neighbours, if it is time.
+    pub(super) async fn renew(&mut self) -> Result<()> {
+        if self.clock.now() < after(self.renewed_at, self.max_held_time() / 2) {
+            return Ok(());
+        }
+        self.renewed_at = self.clock.now();
+        try_join_all(self.neighbours.iter().map(|delivery| self.source.extend(&delivery.receipt)))
+            .await
+            .map(drop)
+    }
+
+    fn max_held_time(&self) -> Duration {
+        self.source.capabilities().lease.map_or(MAX_HELD_TIME, |lease| MAX_HELD_TIME.min(lease / 2))
+    }
+
+    /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never
+    /// did.
+    pub(super) async fn finish(self) -> Result<()> {
+        let held = self.held.into_iter().map(|held| held.delivery).chain(self.neighbours);
+        let requeued = held.map(|delivery| self.source.nack(delivery.receipt, Nack::requeue_now("kept")));
+        join_all(requeued).await.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+mod tests;

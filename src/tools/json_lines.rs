@@ -1,0 +1,241 @@
+//! Messages as [JSON Lines](https://jsonlines.org): the format of `windlass dlq export` and `windlass publish`.
+//!
+//! ```
+//! use windlass::{Message, json_lines};
+//!
+//! let line = json_lines::write(&Message::new("lamp").with_id("m-1").with_header("shard", 3_i32));
+//! assert_eq!(line, r#"{"windlass_message":1,"id":"m-1","headers":{"shard":{"$i32":3}},"body":"lamp"}"#);
+//! assert_eq!(json_lines::read(line.as_bytes())?.id(), "m-1");
+//! # Ok::<(), windlass::Error>(())
+//! ```
+//!
+//! # Format
+//!
+//! A line is the body of a new message, byte for byte, with the content type `application/json`. The exception is an
+//! object with the field `windlass_message`, which describes a whole message. Its other fields are optional:
+//!
+//! | field | value |
+//! |---|---|
+//! | `windlass_message` | 1, the version of this format |
+//! | `id`, `content_type`, `content_encoding`, `correlation_id` | text |
+//! | `route` | an object with `exchange` and `key` |
+//! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ |
+//! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter), and on other brokers the [priority](Message::with_priority) |
+//! | `body`, or `body_base64` | the body as text, or in Base64 if it is binary |
+//!
+//! | header | JSON |
+//! |---|---|
+//! | null, boolean, `I64`, text, list, table | the same |
+//! | other integers | `{"$i8": 3}`, and likewise `$u8`, `$i16`, `$u16`, `$i32` and `$u32` |
+//! | float | `{"$f32": "1.5"}` or `{"$f64": "NaN"}`; a number with a fraction is read as `F64` |
+//! | decimal, timestamp | `{"$decimal": [scale, value]}`, `{"$timestamp": 1700000000}` |
+//! | bytes, text that is not UTF-8 | `{"$bytes": "AP8="}`, `{"$raw_text": "AP8="}` |
+//! | a table with one name, which starts with `$` | `{"$table": {"$name": 1}}` |
+//!
+//! A header such as `windlass-native-kafka` has the parts that only one broker knows: the options of a BullMQ job,
+//! repeated headers, or the types of AMQP 1.0. A publish to that kind of broker restores them, and others ignore them.
+//! If you edit the body or a header, your change applies. [`Broker::caveats`](crate::Broker::caveats) names the parts
+//! that a broker lets no copy keep.
+
+mod dumps;
+mod headers;
+mod import;
+mod lines;
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+// Only for the CLI.
+#[doc(hidden)]
+pub use self::{
+    headers::write_value,
+    import::{Import, Imported},
+};
+
+use crate::drivers::exports;
+use crate::error::text::Charset;
+use crate::error::{Error, ErrorKind, Result};
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+use crate::message::amqp::Properties;
+use crate::message::{Message, Route};
+
+const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line<'a> {
+    windlass_message: u32,
+    id: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    correlation_id: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    route: Option<LineRoute>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    amqp: Option<Amqp>,
+    #[serde(default)]
+    headers: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_base64: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LineRoute {
+    exchange: String,
+    key: String,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Amqp {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    app_id: Option<String>,
+    reply_to: Option<String>,
+    priority: Option<u8>,
+    timestamp: Option<u64>,
+}
+
+/// Returns a message as one line, without a line break. The line has no control characters.
+pub fn write(message: &Message) -> String {
+    let message = &message.clone().with_id_origin();
+    // Each control character takes six bytes.
+    let is_compact = |text: &&str| {
+        text.matches(|c: char| c.is_control() && !c.is_whitespace()).count() <= 16 + text.len() / 16
+    };
+    let text = str::from_utf8(message.body()).ok().filter(is_compact);
+    let line = Line {
+        windlass_message: VERSION,
+        id: Some(message.id().into()),
+        content_type: message.content_type().map(Into::into),
+        content_encoding: message.content_encoding().map(Into::into),
+        correlation_id: message.correlation_id().map(Into::into),
+        route: message.route().cloned().map(|Route { exchange, key }| LineRoute { exchange, key }),
+        amqp: Amqp::of(message).filter(|amqp| *amqp != Amqp::default()),
+        headers: headers::write(&exports::export(message)),
+        body: text.map(Into::into),
+        body_base64: text.is_none().then(|| STANDARD.encode(message.body())),
+    };
+    // Only a map with other keys than text could fail.
+    let line = serde_json::to_string(&line).unwrap_or_default();
+    if !line.contains(char::is_control) {
+        return line;
+    }
+    // JSON allows those from U+007F on, which a terminal would obey.
+    line.chars().map(|c| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.into() }).collect()
+}
+
+/// Returns the message of a line.
+///
+/// # Errors
+///
+/// `Invalid` if the line is no JSON, or has the field `windlass_message` and does not follow the [format](self#format).
+pub fn read(line: &[u8]) -> Result<Message> {
+    #[derive(Deserialize)]
+    struct Marked {
+        windlass_message: Option<IgnoredAny>,
+    }
+    let text = Charset::UTF_8.decode(line);
+    let text = &*text.map_err(|error| invalid(format!("the line is {error}; save the file as UTF-8")))?;
+    let is_marked = match text.trim_start().starts_with('{') {
+        true => parse::<Marked>(text)?.windlass_message.is_some(),
+        false => parse::<IgnoredAny>(text).map(|_| false)?,
+    };
+    if is_marked {
+        return parse::<Line<'_>>(text)?.into_message();
+    }
+    Ok(Message::new(text.to_owned()).with_content_type("application/json"))
+}
+
+fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    serde_json::from_str(text).map_err(|error| {
+        // The parser has only seen this line, so its number is of no use.
+        let reason = error.to_string().replace(" at line 1 column ", " at column ");
+        invalid(match error.is_data() {
+            true => {
+                format!("{reason}; see `windlass publish --help` or `windlass::json_lines` for the fields")
+            }
+            false => format!("invalid JSON: {reason}; write one JSON value on each line"),
+        })
+    })
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "read message").with_message(text)
+}
+
+impl Line<'_> {
+    fn into_message(self) -> Result<Message> {
+        if self.windlass_message != VERSION {
+            return Err(invalid(format!(
+                "unsupported `windlass_message` version {}; upgrade windlass",
+                self.windlass_message
+            )));
+        }
+        let body = match (self.body, self.body_base64) {
+            (body, None) => body.unwrap_or_default().into_owned().into_bytes(),
+            (None, Some(text)) => {
+                STANDARD.decode(text).map_err(|_| invalid("`body_base64` is not valid Base64"))?
+            }
+            (Some(_), Some(_)) => {
+                return Err(invalid("the line has both `body` and `body_base64`; remove one"));
+            }
+        };
+        let mut message = Message::new(body).with_headers(headers::read(self.headers)?);
+        message = self.id.into_iter().fold(message, Message::with_id).into_copy();
+        message = self.content_type.into_iter().fold(message, Message::with_content_type);
+        message = self.content_encoding.into_iter().fold(message, Message::with_content_encoding);
+        message = self.correlation_id.into_iter().fold(message, Message::with_correlation_id);
+        message = self
+            .route
+            .map(|route| Route::new(route.exchange, route.key))
+            .into_iter()
+            .fold(message, Message::with_route);
+        exports::import(self.amqp.into_iter().fold(message, Amqp::add_to)).map_err(invalid)
+    }
+}
+
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+impl Amqp {
+    fn of(message: &Message) -> Option<Self> {
+        let Properties { kind, app_id, reply_to, priority, timestamp, .. } = message.metadata().cloned()?;
+        Some(Self { kind, app_id, reply_to, priority, timestamp })
+    }
+
+    fn add_to(message: Message, Self { kind, app_id, reply_to, priority, timestamp }: Self) -> Message {
+        message.with_metadata(Properties {
+            kind,
+            app_id,
+            reply_to,
+            priority,
+            timestamp,
+            ..Default::default()
+        })
+    }
+}
+
+/// No other broker has these properties, except for the priority.
+#[cfg(not(any(feature = "amqp10", feature = "rabbitmq")))]
+impl Amqp {
+    fn of(_: &Message) -> Option<Self> {
+        None
+    }
+
+    fn add_to(message: Message, Self { priority, .. }: Self) -> Message {
+        match priority {
+            Some(priority @ 1..) if message.priority().is_none() => message.with_priority(priority),
+            _ => message,
+        }
+    }
+}
