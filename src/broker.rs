@@ -2,33 +2,24 @@
 
 // rustdoc lists the `impl Broker` blocks in the order of these modules: first those for services, then those for tools.
 mod basics;
-mod bulk;
-mod creation;
 mod declaring;
-mod exchanges;
-mod hazard;
 mod health;
 mod keyed;
 mod once;
+mod publishing;
+mod queues;
 mod replies;
+mod routing;
 mod shared_limit;
 mod topics;
 
-mod backend;
-mod caveats;
+pub(crate) mod backend;
 mod compression;
-pub(crate) mod count;
-mod facts;
-mod listing;
-mod live;
+mod inspection;
 mod migration;
-pub(crate) mod refusals;
-mod request;
-mod scan;
 #[cfg(feature = "schedule")]
 pub(crate) mod schedules;
 mod sources;
-mod survey;
 #[doc(hidden)] // shown as `windlass::topology`
 pub mod topology;
 
@@ -41,32 +32,17 @@ use parking_lot::Mutex;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
-pub use backend::{Backend, QueueStats};
-pub(crate) use bulk::Admission;
-pub use caveats::Copying;
-pub(crate) use caveats::FindCaveats;
-pub(crate) use count::Count;
-pub(crate) use creation::Deploy;
-pub use creation::QueueNames;
-pub use facts::BrokerFacts;
-pub(crate) use facts::CheckText;
-#[cfg(feature = "admin")]
-pub(crate) use hazard::{Hazard, Limit};
-pub(crate) use hazard::{Hazards, Threatened};
-pub(crate) use keyed::{KeyCounts, RetryingKey};
-pub use listing::ListedQueue;
-pub(crate) use listing::{Catalog, Report, Step, WaitQueue};
-pub(crate) use live::{Change, Emptying, Hold, Key, RetryPlace};
-pub use live::{LiveFacts, Part};
+pub use basics::QueueStats;
+pub use inspection::Copying;
 pub use migration::Migration;
 pub use once::{Once, Published};
-pub use request::{Binding, Publish, PublishOnce, RegisterSchedule, Registration, Routed, View};
-pub(crate) use scan::Reach;
-pub use scan::Visitor;
-pub use shared_limit::{Grant, Pause, Reservation, Schedule, SharedLimit};
-pub(crate) use shared_limit::{Hindrance, Permits};
-pub(crate) use survey::{Estimates, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
+pub(crate) use publishing::Admission;
+pub(crate) use queues::Deploy;
+pub use queues::{ListedQueue, QueueNames};
+pub use shared_limit::SharedLimit;
+pub(crate) use shared_limit::{LimitObstacle, Permits};
 
+use self::backend::{Backend, BrokerFacts, Catalog, View};
 use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::codec::queue::{check_existing_name, missing};

@@ -1,12 +1,18 @@
-//! The engine: turns a small [`Driver`] for one broker into a full [`MessageSource`].
+//! All that you need to add a broker: the contracts for drivers, and the engine that runs them.
+//!
+//! | implement | to | and pass it to |
+//! |---|---|---|
+//! | [`Driver`] | fetch and settle the messages of one queue | [`Engine::new`], which turns it into a [`MessageSource`] |
+//! | [`Backend`] | create queues, publish, and open sources | [`Broker::new`](crate::Broker::new) |
+//! | [`Tools`], if you like | show operators more, and let them change waiting messages | the result of [`Backend::tools`] |
 //!
 //! The engine prefetches, settles in batches, repeats failed calls and closes, the same way for all brokers. It renews
 //! only the leases of messages that wait inside it. The consumer renews the others, and the driver reconnects.
 //!
-//! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
-//! `conformance_tests!`, from the feature `conformance`. [Writing a driver](crate::guide::reference::writing_a_driver) shows both.
+//! The built-in brokers implement the same traits. Test yours with `conformance_tests!`, from the feature `conformance`.
+//! [Writing a driver](crate::guide::reference::writing_a_driver) has a complete example.
 
-// `fetch`, `settle`, `sweep`, `look` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
+// `fetch`, `settle`, `sweep`, `check` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.
 
 mod allowance;
@@ -61,13 +67,23 @@ use tokio::sync::watch;
 ))]
 #[doc(inline)]
 pub use crate::source::json;
-pub use checks::{Findings, Look};
+pub use checks::{Check, Findings};
 pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
 pub use facts::SourceFacts;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
 pub use retry_store::{RetryStore, WaitingRetry};
-pub(crate) use surplus::SortedQueue;
+pub use surplus::SortedQueue;
+
+pub use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Change, CheckText, Emptying, Estimates, FindCaveats, Grant, Hold,
+    KeyCounts, LiveFacts, Part, Pause, Presence, Publish, PublishOnce, Purpose, Reach, RegisterSchedule,
+    Registration, Remark, Reservation, Retries, RetryPlace, RetryingKey, Routed, Schedule, StorageKey,
+    Survey, Tools, Totals, View, Visitor,
+};
+pub use crate::message::priority::PriorityScale;
+pub use crate::source::destination::Destination;
+pub use crate::source::retry_limits::RetryLimits;
 
 use self::recovery::Call;
 use self::reply::first_error;
@@ -92,14 +108,14 @@ impl<D: Driver> Engine<D> {
         Self(Shared::new(driver, clock))
     }
 
-    /// Creates a source like [`new`](Self::new), and lets its driver [look](Driver::look) at the broker for the first time.
+    /// Creates a source like [`new`](Self::new), and lets its driver [check](Driver::check) at the broker for the first time.
     ///
     /// # Errors
     ///
     /// The error of that look.
     pub async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
         let engine = Self::new(driver, clock);
-        engine.0.look_first().await?;
+        engine.0.check_first().await?;
         Ok(engine)
     }
 }

@@ -13,7 +13,7 @@ mod key;
 mod lasting_name;
 mod latest;
 pub(crate) mod overtaking;
-mod priority;
+pub(crate) mod priority;
 mod random_id;
 mod recent;
 mod requests;

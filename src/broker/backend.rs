@@ -1,36 +1,47 @@
-//! The contract between [`Broker`](super::Broker) and the code for one kind of broker.
+//! The contract between [`Broker`](super::Broker) and the code for one kind of broker. It is public in `engine`.
+
+mod count;
+mod facts;
+mod hazard;
+pub(crate) mod refusals;
+mod report;
+mod request;
+mod scan;
+pub(super) mod shared_limit;
+mod survey;
+mod tools;
+
+pub use self::count::Count;
+pub use self::facts::{BrokerFacts, CheckText, FindCaveats};
+#[cfg(feature = "admin")]
+pub(crate) use self::hazard::{Hazard, Limit};
+pub(crate) use self::hazard::{Hazards, Threatened};
+pub(crate) use self::report::{Catalog, Report, Step, WaitQueue};
+pub use self::request::{Binding, Publish, PublishOnce, RegisterSchedule, Registration, Routed, View};
+pub use self::scan::{Reach, Visitor};
+pub use self::shared_limit::{Grant, Pause, Reservation, Schedule};
+pub(crate) use self::survey::ReportedFlow;
+pub use self::survey::{
+    Estimates, KeyCounts, Presence, Purpose, Remark, Retries, RetryingKey, Survey, Totals,
+};
+pub use self::tools::{Change, Emptying, Hold, LiveFacts, Part, RetryPlace, StorageKey, Tools};
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryFutureExt;
 use futures::future::{BoxFuture, ready};
 
-use super::refusals::{
+use self::refusals::{
     cannot_convert, cannot_declare, cannot_deduplicate, cannot_key, cannot_limit, cannot_list,
-    cannot_request, cannot_route, cannot_schedule, unsupported,
+    cannot_request, cannot_route, cannot_schedule, fail, unsupported,
 };
+use self::tools::NoTools;
 use super::topology::Topology;
-use super::{
-    Binding, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish, PublishOnce,
-    Published, RegisterSchedule, Registration, Reservation, Routed, Survey, View, Visitor,
-};
+use super::{ListedQueue, Migration, Published, QueueStats};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
-
-/// The number of messages in a queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct QueueStats {
-    /// Messages that wait for a consumer, or for their key.
-    pub ready: u64,
-    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
-    pub delayed: Option<u64>,
-    /// Messages that were fetched and not settled, if the broker reports them.
-    pub in_flight: Option<u64>,
-}
 
 /// The implementation of a [`Broker`](super::Broker). Each built-in broker has one, and so does
 /// [a new one](crate::guide::reference::writing_a_driver#the-backend).
@@ -39,8 +50,6 @@ pub struct QueueStats {
 ///
 /// The methods of `Broker` with the same names describe the behaviour and the errors. `Broker` has checked each request
 /// against the [facts](Self::facts). An optional method returns `Unsupported`, unless it names another default.
-// Other crates cannot name the types of the hidden methods, so they keep the defaults.
-#[allow(private_interfaces)]
 pub trait Backend: Send + Sync + 'static {
     /// Returns the facts about the broker. [`Broker::new`](super::Broker::new) calls it once.
     fn facts(&self) -> BrokerFacts;
@@ -98,11 +107,6 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Returns the name of the queue that has the dead letters of a source. Default: [`SourceOptions::dead_letters_of`].
-    fn dead_letter_queue<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(ready(Ok(view.options.dead_letters_of(view.queue))))
-    }
-
     /// Publishes a received message again, as a redrive does. Other groups must not see it. Default: calls `publish`.
     fn republish<'a>(&'a self, view: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
         self.publish(Publish { queue: view.queue, message, delay: None })
@@ -111,12 +115,6 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the queues and the dead-letter queues, in any order.
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         fail(cannot_list())
-    }
-
-    /// Returns the time for which the oldest ready message has waited. Must not deliver a message. Default: `None`.
-    fn age_of_oldest<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
-        let _ = view;
-        Box::pin(ready(Ok(None)))
     }
 
     /// Creates a [keyed queue](crate::guide::reference::writing_a_driver#keyed-queues) and its plain dead-letter queue, unless the name
@@ -136,13 +134,7 @@ pub trait Backend: Send + Sync + 'static {
         fail(cannot_convert(queue))
     }
 
-    /// Returns the limit of a keyed queue, so that tools can warn before they break its order. Default: `None`.
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        let _ = queue;
-        Box::pin(ready(Ok(None)))
-    }
-
-    /// [Applies](Reservation::apply) a request to the stored [`Schedule`](super::Schedule) of the shared limit with this
+    /// [Applies](Reservation::apply) a request to the stored [`Schedule`](Schedule) of the shared limit with this
     /// name, in one atomic step.
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
         let _ = (limit, request);
@@ -207,74 +199,35 @@ pub trait Backend: Send + Sync + 'static {
         fail(unsupported("claim"))
     }
 
-    // The other methods serve built-in brokers.
-
-    /// Completes the error of any other method.
-    #[doc(hidden)]
-    fn explain(&self, error: Error) -> Error {
-        error
-    }
-
-    #[doc(hidden)]
-    fn declare<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Result<()>> {
+    /// Declares exchanges, queues and bindings, and declares them again after a lost connection.
+    fn declare<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<()>> {
+        let _ = topology;
         fail(cannot_declare())
     }
 
     /// Publishes a request, and waits for the message with its correlation id. The empty exchange stands for a queue.
-    #[doc(hidden)]
-    fn request<'a>(&'a self, _: Routed<'a>) -> BoxFuture<'a, Result<Message>> {
+    /// Needs [`BrokerFacts::has_requests`].
+    fn request<'a>(&'a self, request: Routed<'a>) -> BoxFuture<'a, Result<Message>> {
+        let _ = request;
         fail(cannot_request("request"))
     }
 
-    /// See [`Connector::migrate`](crate::Connector::migrate).
-    #[doc(hidden)]
-    fn migrate(&self, _lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+    /// Creates or updates the schema, and waits at most `lock_wait` for each lock. Default: `None`, for a broker without a
+    /// schema.
+    fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+        let _ = lock_wait;
         Box::pin(ready(Ok(None)))
     }
 
-    /// Counts like `stats`. A missing permission for anything else must only leave that unknown.
-    #[doc(hidden)]
-    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(self.stats(view).map_ok(Survey::from))
+    /// Adds context to the error of any other method, such as a recent error of the connection. Default: changes nothing.
+    fn explain(&self, error: Error) -> Error {
+        error
     }
 
-    /// Returns the settings of a queue because of which the broker removes waiting messages, such as a TTL.
-    #[doc(hidden)]
-    fn find_limits<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
-        Box::pin(ready(Ok(Vec::new())))
+    /// Returns the methods that only the tools for operators call. A backend that implements [`Tools`] returns `self`.
+    ///
+    /// Default: an implementation with the defaults of that trait.
+    fn tools(&self) -> &dyn Tools {
+        &NoTools
     }
-
-    /// Returns the caveats of a redrive to this queue, if it has fewer than the facts name for any queue.
-    #[doc(hidden)]
-    fn redrive_caveats<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
-        Box::pin(ready(Ok(None)))
-    }
-
-    /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
-    #[doc(hidden)]
-    fn change<'a>(&'a self, _: View<'a>, _: Change, _: &'a [Key]) -> BoxFuture<'a, Result<u64>> {
-        fail(unsupported("change messages"))
-    }
-
-    /// Returns false if `Hold::Take` has not got the dead letter.
-    #[doc(hidden)]
-    fn hold<'a>(&'a self, _: View<'a>, _: Hold, _: &'a Key) -> BoxFuture<'a, Result<bool>> {
-        fail(unsupported("redrive"))
-    }
-
-    /// Returns the names of the queues in which the delayed messages of a queue wait, longest delay first.
-    #[doc(hidden)]
-    fn wait_queues<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(ready(Ok(Vec::new())))
-    }
-
-    /// Empties a queue with a command of the broker, and returns the number of deleted messages.
-    #[doc(hidden)]
-    fn empty<'a>(&'a self, _: View<'a>) -> BoxFuture<'a, Result<u64>> {
-        fail(unsupported("empty queue"))
-    }
-}
-
-fn fail<T: Send + 'static>(error: Error) -> BoxFuture<'static, Result<T>> {
-    Box::pin(ready(Err(error)))
 }

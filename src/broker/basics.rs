@@ -3,14 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::creation::CREATE;
-use super::{Broker, Publish, QueueStats, name_queue};
+use super::backend::Publish;
+use super::queues::CREATE;
+use super::{Broker, name_queue};
 use crate::codec::Codec;
 use crate::codec::queue::{Queue, check_name};
 use crate::error::Result;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::{MessageSource, SourceOptions};
+
+/// The number of messages in a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueStats {
+    /// Messages that wait for a consumer, or for their key.
+    pub ready: u64,
+    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
+    pub delayed: Option<u64>,
+    /// Messages that were fetched and not settled, if the broker reports them.
+    pub in_flight: Option<u64>,
+}
 
 /// # The basics
 impl Broker {

@@ -11,9 +11,6 @@ use crate::network::connection::Compression;
 /// The size up to which a body is not worth compressing.
 const MIN_BYTES: usize = 1_024;
 
-/// The bytes that SQS needs to mark a body as Base64, and to store its content encoding.
-const SQS_OVERHEAD: usize = 128;
-
 impl Broker {
     /// Returns a broker that compresses, unless `compression` is `None`. Earlier clones do not change.
     pub(crate) fn with_compression(self, compression: Compression) -> Self {
@@ -39,11 +36,7 @@ impl Broker {
                 ))
                 .with_source(error)
         })?;
-        let stored = match self.system() {
-            "aws_sqs" => body.len().div_ceil(3) * 4 + SQS_OVERHEAD,
-            _ => body.len(),
-        };
-        if stored >= bytes {
+        if (self.0.facts.stored_size)(body.len()) >= bytes {
             return Ok(message);
         }
         // The encoders reserve room for the worst case, which a waiting message would keep.

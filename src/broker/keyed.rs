@@ -1,7 +1,5 @@
 //! Creates and converts keyed queues.
 
-use std::time::Duration;
-
 use super::Broker;
 use crate::codec::queue::{check_name, is_dead_letter_queue};
 use crate::error::{Error, ErrorKind, Result};
@@ -11,29 +9,6 @@ const CONVERT: &str = "convert queue";
 
 /// A broker counts the running messages of a key at each settlement, so their number needs a bound.
 const HIGHEST_LIMIT: u32 = 10_000;
-
-/// The state of the keys of a keyed queue.
-pub(crate) struct KeyCounts {
-    pub(crate) max_per_key: u32,
-    /// Up to [`BUSIEST`](Self::BUSIEST) keys with their numbers of unfinished messages, the largest first.
-    pub(crate) busiest: Vec<(String, u64)>,
-    /// The age of the oldest message that waits for its key.
-    pub(crate) oldest: Option<Duration>,
-    /// Of the keys whose first message is being retried, the one for which another message has waited longest.
-    pub(crate) retrying: Option<RetryingKey>,
-}
-
-/// A key whose messages wait behind a retry or a postponed message. Only a limit of 1 has such keys.
-#[derive(Debug, Clone)]
-pub(crate) struct RetryingKey {
-    pub(crate) key: String,
-    /// The age of the first message behind the retry.
-    pub(crate) wait: Duration,
-}
-
-impl KeyCounts {
-    pub(crate) const BUSIEST: u8 = 5;
-}
 
 /// # Keyed queues
 impl Broker {
@@ -94,7 +69,7 @@ impl Broker {
 
     /// Returns true if a queue keeps the order of each key. The command that asks reports an error by itself.
     pub(crate) async fn keeps_order(&self, queue: &str) -> bool {
-        matches!(self.call("find queue", |backend| backend.max_per_key(queue)).await, Ok(Some(1)))
+        matches!(self.call("find queue", |backend| backend.tools().max_per_key(queue)).await, Ok(Some(1)))
     }
 }
 

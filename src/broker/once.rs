@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Broker, PublishOnce, name_queue};
+use super::backend::PublishOnce;
+use super::{Broker, name_queue};
 use crate::clock::LONGEST_WAIT;
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::exchanges::{check_exchange, unroutable};
-use super::refusals::cannot_request;
-use super::{Broker, Routed, name_queue};
+use super::backend::Routed;
+use super::backend::refusals::cannot_request;
+use super::routing::{check_exchange, unroutable};
+use super::{Broker, name_queue};
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route, split_reply_address};

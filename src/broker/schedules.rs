@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::refusals::cannot_schedule;
-use super::{Broker, RegisterSchedule, Registration, name_queue};
+use super::backend::refusals::cannot_schedule;
+use super::backend::{RegisterSchedule, Registration};
+use super::{Broker, name_queue};
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

@@ -5,7 +5,6 @@ mod forecast;
 mod pause;
 mod permits;
 mod refusal;
-mod schedule;
 mod slots;
 mod spacing;
 mod store_clock;
@@ -18,18 +17,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub(crate) use self::permits::Permits;
-pub(crate) use self::refusal::Hindrance;
-pub use self::schedule::{Grant, Pause, Reservation, Schedule};
-
 use self::acquire::Callers;
 use self::slots::{Reply, Slots};
 use self::spacing::Spacing;
 use self::store_clock::StoreClock;
 use super::Broker;
+use super::backend::Reservation;
 use crate::clock::{Clock, LONGEST_WAIT};
 use crate::error::warnings::WarningLimit;
 use crate::error::{Error, ErrorKind, Result};
+
+pub(crate) use self::permits::Permits;
+pub(crate) use self::refusal::LimitObstacle;
 
 const LOG: &str = "windlass::shared_limit";
 

@@ -45,18 +45,6 @@ pub use exchange::ExchangeSpec;
 pub(crate) use exchange::{key_for_all_messages, subscriber_stem};
 pub use queue::QueueSpec;
 
-// In a `use`, rustc ignores `doc(alias)`, and suggests the private modules above, or the unrelated `windlass::Queue`. With
-// these aliases, the likely guess compiles, and a warning has the real name.
-#[doc(hidden)]
-#[deprecated = "write `BindingSpec`"]
-pub type Binding = BindingSpec;
-#[doc(hidden)]
-#[deprecated = "write `ExchangeSpec`"]
-pub type Exchange = ExchangeSpec;
-#[doc(hidden)]
-#[deprecated = "write `QueueSpec`"]
-pub type Queue = QueueSpec;
-
 /// The operation in errors.
 pub(crate) const DECLARE: &str = "declare";
 

@@ -445,7 +445,7 @@ impl Control {
     ) -> R {
         let situation = Situation {
             waits_for: state.scheduler.obstacle(now),
-            hindrance: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.hindrance(now)),
+            obstacle: state.scheduler.rates.shared.as_ref().and_then(|permits| permits.obstacle(now)),
             source,
             calls: &state.running.calls(self.rules.call_timeout, |route| self.handler_name(route)),
             failing_key: state.scheduler.failing_key(source.are_keys_blocking),

@@ -19,7 +19,7 @@ use self::streak::{becomes_long_at, is_long};
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::Status;
-use crate::broker::Hindrance;
+use crate::broker::LimitObstacle;
 use crate::clock::after;
 use crate::source::SourceState;
 use crate::source::crashes::neighbours::explain_suspect_of;
@@ -45,7 +45,7 @@ pub(super) struct Situation<'a> {
     /// The reason why no further message starts.
     pub(super) waits_for: Option<StallReason>,
     /// The reason, other than its rate, why a shared limit allows no call.
-    pub(super) hindrance: Option<Hindrance>,
+    pub(super) obstacle: Option<LimitObstacle>,
     pub(super) source: &'a SourceState,
     /// The running calls, oldest first.
     pub(super) calls: &'a [RunningCall],
@@ -242,18 +242,18 @@ impl StallDetector {
 
     /// Returns what the next message waits for, since anything has last ended.
     fn wait(&self, situation: &Situation<'_>, now: Instant) -> Option<Obstacle> {
-        let Situation { waits_for, hindrance, source, calls, suspect_queue, .. } = situation;
+        let Situation { waits_for, obstacle, source, calls, suspect_queue, .. } = situation;
         let reason =
             waits_for.or((source.are_keys_blocking && !calls.is_empty()).then_some(StallReason::KeysBusy))?;
         // One long call among short ones is no stall, so all workers are busy only since the newest call began.
         let call = if reason == StallReason::WorkersBusy { calls.last() } else { calls.first() };
         let since = call.map_or(self.moved_at, |call| call.due().max(self.moved_at));
         let usual = Obstacle::new(reason, since, calls.first().map(|call| call.advise(now)));
-        Some(match (reason, hindrance) {
-            (StallReason::RateLimit, Some(pause @ Hindrance::Pause { since, .. })) => {
+        Some(match (reason, obstacle) {
+            (StallReason::RateLimit, Some(pause @ LimitObstacle::Pause { since, .. })) => {
                 Obstacle { reason, since: *since, detail: pause.to_string() }
             }
-            (StallReason::RateLimit, Some(rival @ Hindrance::Rival { since, .. })) => Obstacle {
+            (StallReason::RateLimit, Some(rival @ LimitObstacle::Rival { since, .. })) => Obstacle {
                 reason: StallReason::SharedLimit,
                 since: self.moved_at.max(*since),
                 detail: rival.to_string(),

@@ -19,7 +19,8 @@ use futures::future::BoxFuture;
 pub use request::ConnectRequest;
 pub use schemes::register_scheme;
 
-use crate::broker::{Broker, Catalog, Deploy, Migration};
+use crate::broker::backend::Catalog;
+use crate::broker::{Broker, Deploy, Migration};
 use crate::clock::is_tokio_paused;
 use crate::drivers::shared::connecting::endpoint::{Endpoint, GetCredentials, OldSchema, OnEvent};
 use crate::drivers::shared::connecting::first_connect::FirstConnect;

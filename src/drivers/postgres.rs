@@ -48,7 +48,6 @@ mod waiters;
 mod watcher;
 
 use std::fmt;
-use std::path::PathBuf;
 use std::time::Duration;
 
 pub use tokio_postgres::Config;
@@ -107,7 +106,7 @@ impl Postgres {
     /// Uses this configuration. Of the environment, only the variables that start with `PGSSL` apply.
     ///
     /// By default, the connection is encrypted if the server supports it. The certificate of the server is checked with
-    /// `SslMode::Require`, or with a [`ca_file`](Self::ca_file).
+    /// `SslMode::Require`, or with `PGSSLROOTCERT`.
     ///
     /// With several hosts, tries them in random order, and uses the first one that allows writes.
     pub fn new(config: Config) -> Self {
@@ -136,16 +135,6 @@ impl Postgres {
         let endpoint = Endpoint::new(Settings::new(url))?;
         let postgres = Self { endpoint, config: None };
         postgres.options().map(|_| postgres)
-    }
-
-    /// Trusts the certificate authorities in this PEM file. Those of the system are trusted, too, except with `verify-ca`.
-    pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        let file = file.into();
-        match &mut self.endpoint.tls {
-            Some(tls) => tls.ca_file = Some(file),
-            None => self.endpoint.url.parameters.push(("sslrootcert".into(), file.display().to_string())),
-        }
-        self
     }
 
     /// Sets the time after which the messages of a crashed consumer are delivered again. Default: 30 s. At least 1 s.

@@ -1,6 +1,6 @@
 //! The shape of a built-in driver, and the facts about each broker.
 //!
-//! Built-in drivers implement the same [`Driver`] and [`Backend`](crate::broker::Backend) as those of other crates. A new
+//! Built-in drivers implement the same [`Driver`] and [`Backend`](crate::broker::backend::Backend) as those of other crates. A new
 //! argument is a field of a request, and a new fact is a field of `SourceFacts` or `BrokerFacts`. What only built-in
 //! brokers can use is a private field, or a hidden method with a default.
 //!
@@ -19,7 +19,7 @@
 //! | `backend` | implements `Backend` |
 //! | `driver` | implements `Driver` |
 //!
-//! The results of `checks` can become wrong while a source is open. So a driver repeats them in [`Driver::look`].
+//! The results of `checks` can become wrong while a source is open. So a driver repeats them in [`Driver::check`].
 
 pub(super) mod calls;
 pub(super) mod connecting;

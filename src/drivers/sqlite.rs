@@ -14,7 +14,7 @@ mod keyed;
 mod limits;
 mod progress;
 mod schedules;
-// The unit tests poll, as macOS and Windows do. Those in `tests/sqlite` use inotify.
+// The unit tests poll, as macOS and Windows do. Those in `tests/drivers/sqlite` use inotify.
 #[cfg_attr(any(test, not(target_os = "linux")), path = "sqlite/no_bell.rs")]
 mod bell;
 mod browse;

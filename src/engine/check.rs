@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::checks::{Findings, Look};
+use super::checks::{Check, Findings};
 use super::driver::{CALL_LIMIT, Driver};
 use super::recovery::{Call, is_unreachable};
 use super::shared::{LOG, Locked, Shared};
@@ -14,13 +14,13 @@ const OPERATION: &str = "check queue";
 
 impl<D: Driver> Shared<D> {
     /// Looks while the source opens.
-    pub(super) async fn look_first(self: &Arc<Self>) -> Result<()> {
+    pub(super) async fn check_first(self: &Arc<Self>) -> Result<()> {
         let facts = self.driver.facts();
-        if !facts.looks {
+        if !facts.needs_checks {
             return Ok(());
         }
-        self.with(|state| state.looks.begin(facts.lost_connections));
-        let findings = self.driver.look(Look { operation: "open", is_first: true }).await?;
+        self.with(|state| state.checks.begin(facts.lost_connections));
+        let findings = self.driver.check(Check { operation: "open", is_first: true }).await?;
         self.with(|state| {
             self.follow_lease(state);
             self.adopt(state, findings);
@@ -29,20 +29,21 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Starts the look that is due.
-    pub(super) fn start_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+    pub(super) fn start_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         let facts = self.driver.facts();
-        if facts.looks {
-            state.looks.begin(facts.lost_connections);
-            state.spawn(Arc::clone(self).look());
+        if facts.needs_checks {
+            state.checks.begin(facts.lost_connections);
+            state.spawn(Arc::clone(self).check());
         }
     }
 
-    async fn look(self: Arc<Self>) {
-        let look = self.call(OPERATION, || self.driver.look(Look { operation: OPERATION, is_first: false }));
-        let look = self.closing.run_until_cancelled(within(&*self.clock, CALL_LIMIT, look));
-        let Some(found) = look.await else { return };
+    async fn check(self: Arc<Self>) {
+        let check =
+            self.call(OPERATION, || self.driver.check(Check { operation: OPERATION, is_first: false }));
+        let check = self.closing.run_until_cancelled(within(&*self.clock, CALL_LIMIT, check));
+        let Some(found) = check.await else { return };
         self.with(|state| {
-            state.looks.end(self.clock.now());
+            state.checks.end(self.clock.now());
             self.follow_lease(state);
             match found.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, OPERATION))) {
                 Ok(findings) => self.adopt(state, findings),
@@ -50,15 +51,15 @@ impl<D: Driver> Shared<D> {
                 Err(error) if is_unreachable(&error) => {
                     let (queue, error) = (self.driver.queue_name(), Chain(&error));
                     tracing::debug!(target: LOG, queue, error = %Escaped(&error), "cannot check the queue");
-                    state.looks.lose();
+                    state.checks.lose();
                     self.interrupt.notify_waiters();
                 }
                 Err(error) => {
-                    self.record(state, Call::Look, &error);
+                    self.record(state, Call::Check, &error);
                     self.set_blockage(Some(Chain(&error).to_string()));
                 }
             }
-            self.plan_look(state);
+            self.plan_check(state);
         });
     }
 
@@ -74,12 +75,12 @@ impl<D: Driver> Shared<D> {
 
     fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
         self.set_blockage(findings.blockage.take());
-        state.looks.end(self.clock.now());
-        state.looks.schedule(&findings);
-        state.recovery.succeed(Call::Look);
+        state.checks.end(self.clock.now());
+        state.checks.schedule(&findings);
+        state.recovery.succeed(Call::Check);
         self.publish(state);
         state.pace.set_horizon(self.driver.facts().prefetch_time);
-        let (queue, (new, ended)) = (self.driver.queue_name(), state.looks.compare(findings));
+        let (queue, (new, ended)) = (self.driver.queue_name(), state.checks.compare(findings));
         for text in new {
             tracing::warn!(target: LOG, queue, "{}", Escaped(&text));
         }

@@ -11,25 +11,25 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two looks, however many calls fail.
 const GAP: Duration = Duration::from_secs(5);
 
-/// The argument of [`Driver::look`](super::Driver::look).
+/// The argument of [`Driver::check`](super::Driver::check).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
-pub struct Look {
+pub struct Check {
     /// The operation for errors.
     pub operation: &'static str,
     /// True while the source opens. An error then reaches the caller. Later, it reaches the log and the health.
     pub is_first: bool,
 }
 
-/// The warnings of one [look](super::Driver::look). The engine logs each one when it appears, and not again while it lasts.
+/// The warnings of one [check](super::Driver::check). The engine logs each one when it appears, and not again while it lasts.
 #[derive(Debug, Default)]
 pub struct Findings {
     warnings: Vec<(&'static str, String)>,
     pub(super) blockage: Option<String>,
     /// Asks for the next look in a few seconds, to confirm a suspicion or to see the end of a fault.
-    pub(crate) is_provisional: bool,
+    pub is_provisional: bool,
     /// The time between two looks while the source has messages, if a changed setting can harm them.
-    pub(crate) busy_interval: Option<Duration>,
+    pub busy_interval: Option<Duration>,
 }
 
 impl Findings {
@@ -46,7 +46,7 @@ impl Findings {
 }
 
 /// The schedule of the looks of one source. At most one look runs.
-pub(super) struct Looks {
+pub(super) struct CheckSchedule {
     /// The end of the last look. `None` while one runs.
     last: Option<Instant>,
     is_wanted: bool,
@@ -57,7 +57,7 @@ pub(super) struct Looks {
     subjects: Vec<&'static str>,
 }
 
-impl Looks {
+impl CheckSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             last: Some(now),
@@ -119,16 +119,16 @@ impl Looks {
 
 #[cfg(test)]
 mod tests {
-    use super::{Findings, Looks};
+    use super::{CheckSchedule, Findings};
     use crate::clock::{Clock, SystemClock};
 
     #[test]
     fn a_warning_is_new_only_when_it_appears() {
-        let mut looks = Looks::new(SystemClock.now());
+        let mut checks = CheckSchedule::new(SystemClock.now());
         let changes = [Some("for 1 min"), Some("for 2 min"), None, Some("again")].map(|text| {
             let mut findings = Findings::default();
             text.into_iter().for_each(|text| findings.warn("snapshot", text));
-            let (new, ended) = looks.compare(findings);
+            let (new, ended) = checks.compare(findings);
             (new.concat(), ended.concat())
         });
         let expected = [("for 1 min", ""), ("", ""), ("", "snapshot"), ("again", "")];

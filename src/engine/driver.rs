@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::checks::{Findings, Look};
+use super::checks::{Check, Findings};
 use super::facts::SourceFacts;
 use super::retry_store::WaitingRetry;
 use crate::error::{Error, Result};
@@ -88,10 +88,10 @@ pub trait Driver: Send + Sync + 'static {
     /// Reads all that can change while a source is open: permissions, settings, and the state of the server. The driver
     /// adapts to it, and returns its warnings, or an error if the source cannot work. Must be cancel safe.
     ///
-    /// If [`SourceFacts::looks`] is true, the engine calls it in [`Engine::open`](super::Engine::open), after a reconnect,
+    /// If [`SourceFacts::needs_checks`] is true, the engine calls it in [`Engine::open`](super::Engine::open), after a reconnect,
     /// after an error from the broker, and once a minute. A source that is released or has never received does not look.
     /// After an error or a [blockage](Findings::block), an idle consumer reports a stall.
-    fn look(&self, request: Look) -> impl Future<Output = Result<Findings>> + Send {
+    fn check(&self, request: Check) -> impl Future<Output = Result<Findings>> + Send {
         let _ = request;
         async { Ok(Findings::default()) }
     }
@@ -173,38 +173,39 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    // The other methods serve single built-in brokers.
-
-    /// Returns the place to which [`Action::DeadLetter`] has just moved this message. Must not block.
-    #[doc(hidden)]
-    fn dead_letter_destination(&self, _message: &Message) -> Destination {
+    /// Returns the place to which [`Action::DeadLetter`] has just moved this message, for the log. Must not block. Default:
+    /// unknown.
+    fn dead_letter_destination(&self, message: &Message) -> Destination {
+        let _ = message;
         Destination::Unknown
     }
 
-    /// Notes that a consumer or a stream needs the number of crashes, even if counting them takes a copy.
-    #[doc(hidden)]
+    /// Notes that a consumer or a stream relies on [`Message::unsettled_deliveries`] to find poison messages. Only a driver
+    /// needs it for which counting has a cost, such as a copy of the message. Must not block.
     fn watch_crashes(&self) {}
 
     /// Notes the name of the handler, which the broker can show to operators. Must not block.
-    #[doc(hidden)]
-    fn name_consumer(&self, _name: &str) {}
+    fn name_consumer(&self, name: &str) {
+        let _ = name;
+    }
 
-    /// Returns true if RabbitMQ's `consumer_timeout` was the reason for the last deliveries that were lost. Must not block.
-    #[doc(hidden)]
+    /// Returns true if the last deliveries were [lost](Self::is_lost) because one had stayed unsettled for too long, as after
+    /// RabbitMQ's `consumer_timeout`. The error of their settlements then names that cause. Must not block. Default: false.
     fn has_timed_out(&self) -> bool {
         false
     }
 
-    /// Returns false if a fetch has failed with the connection that sources share, and another one has logged that. Must not
-    /// block.
-    #[doc(hidden)]
-    fn claims_warning(&self, _error: &Error) -> bool {
+    /// Returns true if this source should log the error of its fetch. Sources that share a connection can return true only
+    /// once for its loss, so that one outage logs one warning. Must not block. Default: true.
+    fn claims_warning(&self, error: &Error) -> bool {
+        let _ = error;
         true
     }
 
-    /// Returns true if a lease that was to last until `end` still holds, because no process could have taken its message.
-    #[doc(hidden)]
-    fn prolongs_lease(&self, _end: Instant) -> bool {
+    /// Returns true if a lease that was to last until `end` still holds, because no process could have taken its message, as
+    /// while a database was locked. Must not block. Default: false.
+    fn prolongs_lease(&self, end: Instant) -> bool {
+        let _ = end;
         false
     }
 }
@@ -246,9 +247,9 @@ pub struct Credit {
     pub count: usize,
     /// The limits of the source, for a driver that buffers messages itself, or lets the broker push more than `count`.
     pub limits: Prefetch,
-    /// Replaces `count` for a [probe](super::surplus): the driver keeps all that was pushed, and lets the broker push this many more.
-    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
-    pub(crate) further: Option<usize>,
+    /// Replaces `count` when the engine probes a [sorted queue](SourceFacts::sorted) for urgent messages: the driver keeps all
+    /// that was pushed, and lets the broker push this many more.
+    pub further: Option<usize>,
 }
 
 impl Credit {

@@ -43,13 +43,13 @@ pub struct SourceFacts {
     /// How far ahead the engine fetches: it buffers as many messages as were received in this time. Default: 100 ms.
     ///
     /// Choose a time that is longer than a fetch. Otherwise, a fast consumer waits for the broker. The engine reads it again
-    /// after each [look](super::Driver::look).
+    /// after each [check](super::Driver::check).
     pub prefetch_time: Duration,
     /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
     /// then repeats the failed actions for about 5 s. Default: false for all errors.
     pub is_worth_repeating: fn(&Error) -> bool,
-    /// True if the engine must call [`look`](super::Driver::look). Default: false.
-    pub looks: bool,
+    /// True if the engine must call [`check`](super::Driver::check). Default: false.
+    pub needs_checks: bool,
     /// The number of connections to the broker that were lost so far. When it grows, the engine looks again. Default: 0.
     pub lost_connections: u64,
     /// True if the [name of the queue](super::Driver::queue_name) is that of a topic, which dead letters then record.
@@ -58,14 +58,15 @@ pub struct SourceFacts {
     /// The place for retries that wait in the process. Default: none.
     pub retry_store: RetryStore,
     /// True if the queue has a single active consumer, and so promises an order.
-    pub(crate) has_single_consumer: bool,
-    pub(crate) retry_limits: RetryLimits,
+    pub has_single_consumer: bool,
+    /// The limits of the broker that can end the retries of a message early. Default: none.
+    pub retry_limits: RetryLimits,
     /// True if each request is billed or has a quota, so that full batches matter more than quick acks.
-    pub(crate) has_costly_requests: bool,
+    pub has_costly_requests: bool,
     /// True while a recent warning about the connection explains why the broker is unreachable.
-    pub(crate) is_outage_logged: bool,
+    pub is_outage_logged: bool,
     /// Set if the queue sorts by priority, and only its own order is at stake.
-    pub(crate) sorted: Option<SortedQueue>,
+    pub sorted: Option<SortedQueue>,
 }
 
 impl SourceFacts {
@@ -82,7 +83,7 @@ impl SourceFacts {
             poll_interval: Duration::from_millis(100),
             prefetch_time: Duration::from_millis(100),
             is_worth_repeating: |_| false,
-            looks: false,
+            needs_checks: false,
             lost_connections: 0,
             is_subscriber: false,
             retry_store: RetryStore::None,

@@ -53,7 +53,7 @@ impl<D: Driver> Shared<D> {
                 state.pace.measure(self.clock.now());
             }
             state.spawn(Arc::clone(self).fetch_messages());
-            self.plan_look(state);
+            self.plan_check(state);
         }
     }
 
@@ -300,7 +300,7 @@ impl<D: Driver> Shared<D> {
         state.sort_surplus();
         self.start_reviews(state);
         self.watch_surplus(state, now);
-        self.plan_look(state);
+        self.plan_check(state);
         self.wake_receivers(state);
     }
 
@@ -318,11 +318,11 @@ impl<D: Driver> Shared<D> {
     fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         state.recovery.succeed(Call::Fetch);
         self.follow_lease(state);
-        let SourceFacts { lost_connections, looks, .. } = self.driver.facts();
+        let SourceFacts { lost_connections, needs_checks, .. } = self.driver.facts();
         state.crashes.note_lost_connections(lost_connections, self.clock.now());
-        if looks {
-            state.looks.reached(lost_connections);
-            self.plan_look(state);
+        if needs_checks {
+            state.checks.reached(lost_connections);
+            self.plan_check(state);
         }
     }
 

@@ -23,11 +23,11 @@ pub(super) enum Call {
     Fetch,
     Settle,
     DeadLetter,
-    Look,
+    Check,
 }
 
 impl Call {
-    pub(super) const ALL: [Self; 4] = [Self::Fetch, Self::Settle, Self::DeadLetter, Self::Look];
+    pub(super) const ALL: [Self; 4] = [Self::Fetch, Self::Settle, Self::DeadLetter, Self::Check];
 }
 
 /// Returns true if a call got no reply from the broker.

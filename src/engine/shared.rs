@@ -258,18 +258,18 @@ impl<D: Driver> Shared<D> {
                     "cannot settle a message (ack or nack), so it may be redelivered and handled again"
                 }
                 Call::DeadLetter => "cannot dead-letter a message, but it is not lost; retrying in 30 s",
-                Call::Look => {
+                Call::Check => {
                     "this consumer may not receive new messages, because its queue failed a health check; retrying"
                 }
             };
             tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
         }
         if is_unreachable(error) {
-            state.looks.lose()
+            state.checks.lose()
         } else {
-            state.looks.want()
+            state.checks.want()
         }
-        self.plan_look(state);
+        self.plan_check(state);
         state.recovery.fail(call, error.clone(), now)
     }
 

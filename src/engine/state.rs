@@ -6,7 +6,7 @@ use super::allowance::Allowance;
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
-use super::checks::Looks;
+use super::checks::CheckSchedule;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
 use super::key_watch::KeyWatch;
@@ -43,7 +43,7 @@ pub(super) struct State<T> {
     pub(super) batches: Batches<T, Pending>,
     pub(super) delayed: Delayed<T>,
     pub(super) recovery: Recovery,
-    pub(super) looks: Looks,
+    pub(super) checks: CheckSchedule,
     pub(super) crashes: CrashWatch,
     pub(super) keys: KeyWatch,
     pub(super) marker: RetryMarker,
@@ -125,7 +125,7 @@ impl<T> State<T> {
             batches: Batches::new(),
             delayed: Delayed::new(),
             recovery: Recovery::default(),
-            looks: Looks::new(now),
+            checks: CheckSchedule::new(now),
             crashes: CrashWatch::new(lost_connections, now),
             keys: KeyWatch::default(),
             marker: RetryMarker::default(),

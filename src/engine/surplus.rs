@@ -28,10 +28,11 @@ const MAX_AHEAD_OF_PRIORITIES: usize = 64;
 
 /// The facts about a queue that sorts by priority.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SortedQueue {
-    pub(crate) scale: PriorityScale,
+pub struct SortedQueue {
+    /// The priorities that the queue tells apart.
+    pub scale: PriorityScale,
     /// The number of messages that wait in the driver for a fetch.
-    pub(crate) pushed: usize,
+    pub pushed: usize,
 }
 
 /// What a source does with the messages that it cannot start soon.

@@ -72,15 +72,15 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    pub(super) fn plan_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if let Some(due) = self.next_look(state) {
+    pub(super) fn plan_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if let Some(due) = self.next_check(state) {
             self.sweep_at(state, due);
         }
     }
 
-    fn next_look(&self, state: &Locked<'_, D>) -> Option<Instant> {
-        let due = state.looks.due(state.buffer.len() > 0);
-        due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.facts().looks)
+    fn next_check(&self, state: &Locked<'_, D>) -> Option<Instant> {
+        let due = state.checks.due(state.buffer.len() > 0);
+        due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.facts().needs_checks)
     }
 
     pub(super) fn patience(&self) -> Duration {
@@ -130,8 +130,8 @@ impl<D: Driver> Shared<D> {
             self.wake_receivers(state);
             self.fetch_if_needed(state);
         }
-        if self.next_look(state).is_some_and(is_over) {
-            self.start_look(state);
+        if self.next_check(state).is_some_and(is_over) {
+            self.start_check(state);
         }
         self.publish(state);
         let times = [
@@ -139,7 +139,7 @@ impl<D: Driver> Shared<D> {
             state.recovery.paused_until,
             state.next_review,
             state.next_surplus,
-            self.next_look(state),
+            self.next_check(state),
         ];
         state.next_sweep = times.into_iter().flatten().min();
         state.next_sweep

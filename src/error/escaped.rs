@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Write};
 /// Prints a value with its control characters escaped.
 ///
 /// Errors quote payloads, so a raw newline could forge a line of the log, and an escape code could control a terminal.
-/// `tests/project/logs.rs` checks that each displayed value of a log has this wrapper.
+/// `tests/repository/logs.rs` checks that each displayed value of a log has this wrapper.
 pub(crate) struct Escaped<T>(pub(crate) T);
 
 impl<T: Display> Display for Escaped<T> {

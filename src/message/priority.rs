@@ -6,11 +6,13 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The priorities that a queue tells apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PriorityScale {
-    pub(crate) lowest: u8,
+pub struct PriorityScale {
+    /// Lower priorities count as this one.
+    pub lowest: u8,
     /// The priority of a message without one.
-    pub(crate) default: u8,
-    pub(crate) highest: u8,
+    pub default: u8,
+    /// Higher priorities count as this one.
+    pub highest: u8,
 }
 
 impl PriorityScale {

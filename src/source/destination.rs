@@ -1,17 +1,20 @@
 //! The place to which the dead letters of a source go, and the line of the log that names it.
 
-/// The place to which a dead letter has gone, for the log. Other crates cannot name it.
+/// The place to which a dead letter has gone, for the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(unnameable_types)]
+#[non_exhaustive]
 pub enum Destination {
     /// The source cannot tell.
     Unknown,
+    /// A queue of the same broker.
     Queue(String),
     /// A dead-letter exchange. AMQP does not show which queues are bound to it.
     Exchange(String),
-    /// A queue of another broker, whose OpenTelemetry name is `system`.
+    /// A queue of another broker.
     OtherBroker {
+        /// The OpenTelemetry name of that broker.
         system: &'static str,
+        /// The name of the queue.
         queue: String,
     },
     /// The message was deleted, as the options of the source ask.

@@ -185,7 +185,7 @@ impl SourceOptions {
     }
 
     /// Returns `Unsupported` for the first option that differs from `supported`. For authors of a
-    /// [`Backend`](crate::broker::Backend): start with the default, and copy the options that the broker has.
+    /// [`Backend`](crate::broker::backend::Backend): start with the default, and copy the options that the broker has.
     ///
     /// An [`Engine`](crate::engine::Engine) carries out `discard_dead_letters` by itself, so a backend with such sources
     /// only has to open them without a dead-letter queue.

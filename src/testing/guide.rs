@@ -60,10 +60,12 @@ page!(failures);
 page!(first_consumer);
 page!(from_lapin);
 page!(idempotency);
+#[cfg(not(doctest))] // `tests/integration` compiles its examples, which need the exporters
 page!(monitoring);
 page!(on_call);
 page!(on_result);
 page!(ordering);
+#[cfg(not(doctest))] // `tests/integration` compiles its examples, which need the codecs of the registry
 page!(payloads);
 page!(performance);
 page!(production);

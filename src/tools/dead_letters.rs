@@ -106,7 +106,8 @@ pub(super) use location::Location;
 
 use self::filter::{Filter, Selector};
 use super::scope::require_choice;
-use crate::broker::{Broker, Count};
+use crate::broker::Broker;
+use crate::broker::backend::Count;
 use crate::codec::queue::origin_of;
 use crate::error::Result;
 use crate::precompiled::Precompiled;
@@ -463,7 +464,7 @@ impl DeadLetters {
             caveats.push(OUT_OF_ORDER.into());
         }
         caveats.extend(self.broker.redrive_caveats(&self.queue, &self.options).await);
-        if self.includes_unknown_origin && self.broker.system() == "rabbitmq" {
+        if self.includes_unknown_origin && self.broker.live_facts().has_dead_letter_exchanges {
             caveats.push(UNKNOWN_ROUTE.into());
         }
         caveats

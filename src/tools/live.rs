@@ -39,7 +39,8 @@ pub use super::scope::Scope;
 pub use plan::Plan;
 
 use super::conditions::Conditions;
-use crate::broker::{Broker, Key, Part, Reach, RetryPlace, Visitor};
+use crate::broker::Broker;
+use crate::broker::backend::{Part, Reach, RetryPlace, StorageKey, Visitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -273,7 +274,7 @@ impl WaitingMessages {
     #[inline(never)]
     fn search<'a>(
         &'a self,
-        visit: &'a mut (dyn FnMut(WaitingMessage, Key) -> ControlFlow<()> + Send),
+        visit: &'a mut (dyn FnMut(WaitingMessage, StorageKey) -> ControlFlow<()> + Send),
     ) -> Precompiled<'a, Result<()>> {
         Box::pin(async move {
             self.refuse("list messages", self.broker.live_facts().no_listing)?;
@@ -295,7 +296,7 @@ impl WaitingMessages {
                     {
                         let (due_at, last_error) = (message.ready_at(), message.last_error().map(Into::into));
                         let message = message.without_origin_header();
-                        let fetched_at = if let Key::InFlight(since) = key { since } else { None };
+                        let fetched_at = if let StorageKey::InFlight(since) = key { since } else { None };
                         let waiting = WaitingMessage {
                             message,
                             is_delayed: part == Part::Delayed,
@@ -345,13 +346,13 @@ impl WaitingMessages {
     }
 }
 
-fn place_of(message: &Message, key: &Key) -> u64 {
+fn place_of(message: &Message, key: &StorageKey) -> u64 {
     let mut hasher = DefaultHasher::new();
     match key {
-        Key::Number(number) => number.hash(&mut hasher),
-        Key::Text(text) => text.hash(&mut hasher),
-        Key::Fixed(_) => (message.attempt(), message.ready_at()).hash(&mut hasher),
-        Key::InFlight(_) => message.attempt().hash(&mut hasher),
+        StorageKey::Number(number) => number.hash(&mut hasher),
+        StorageKey::Text(text) => text.hash(&mut hasher),
+        StorageKey::Fixed(_) => (message.attempt(), message.ready_at()).hash(&mut hasher),
+        StorageKey::InFlight(_) => message.attempt().hash(&mut hasher),
     }
     hasher.finish()
 }

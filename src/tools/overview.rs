@@ -35,7 +35,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 pub use self::counts::Counts;
 pub use self::metrics::QueueMetrics;
-pub use crate::broker::count::Count;
+pub use crate::broker::backend::Count;
 
 // Only for the CLI, like the other hidden items of this module.
 #[doc(hidden)]
@@ -48,7 +48,8 @@ use self::counting::{Entry, unless_disconnected};
 use self::history::Histories;
 use self::tracker::{Signs, Tracker};
 use super::dead_letters::DeadLetters;
-use crate::broker::{Broker, ListedQueue, Remark};
+use crate::broker::backend::Remark;
+use crate::broker::{Broker, ListedQueue};
 use crate::codec::queue::origin_of;
 use crate::error::{ErrorKind, Result};
 use crate::precompiled::Precompiled;
@@ -124,9 +125,17 @@ impl QueueStatus {
     /// Returns a warning that the counts do not show, such as a paused queue, the name of a blocked key, or a RabbitMQ
     /// policy that deletes messages.
     pub fn remark(&self) -> Option<String> {
-        let blocked =
-            self.blocked_key.clone().map(|key| Remark::BlockedKey { queue: self.queue.clone(), key });
-        self.remark.as_ref().or(blocked.as_ref()).map(Remark::to_string)
+        let describe_blocked = |key| {
+            format!(
+                "key {key:?} is blocked while its first message is retried; find the error with `windlass messages list \
+                 {} --delayed`, then fix its cause or delete that message",
+                self.queue
+            )
+        };
+        self.remark
+            .as_ref()
+            .map(Remark::to_string)
+            .or_else(|| self.blocked_key.as_ref().map(describe_blocked))
     }
 
     /// Returns true if the broker has counters for this queue, from which a [`Watch`] measures its [flow](Self::flow).

@@ -13,7 +13,8 @@ use super::{letters, limits, live, messages, queues, servers, status};
 /// Runs a command. `other` is the broker to which messages move, if it is another one.
 pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> Result<Output> {
     let options = &cli.source_options();
-    let lacks_api = broker.system() == "rabbitmq" && cli.management_url().is_none();
+    // A management API lists the queues of one virtual host.
+    let lacks_api = broker.virtual_host().is_some() && cli.management_url().is_none();
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, command).await, &[][..]),
         Command::Convert(command) => {

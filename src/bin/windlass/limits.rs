@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use windlass::broker::Pause;
+use windlass::engine::Pause;
 use windlass::text::age;
 use windlass::{Broker, Result};
 

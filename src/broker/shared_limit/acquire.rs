@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
-use super::refusal::Hindrance;
+use super::refusal::LimitObstacle;
 use super::slots::{Slot, Slots};
 use super::{LOG, SharedLimit};
 use crate::clock::Clock;
@@ -24,7 +24,7 @@ pub(super) struct Callers {
 }
 
 impl Callers {
-    pub(super) fn new(slots: Slots) -> Self {
+    pub(in crate::broker) fn new(slots: Slots) -> Self {
         Self { waiting: AtomicUsize::new(0), slots: Mutex::new(slots), rivals: WarningLimit::default() }
     }
 }
@@ -95,10 +95,10 @@ impl SharedLimit {
     }
 
     fn warn_about_rival(&self, slots: &Slots, now: Instant) {
-        if let Some(hindrance @ Hindrance::Rival { since, .. }) = slots.hindrance(now)
+        if let Some(obstacle @ LimitObstacle::Rival { since, .. }) = slots.obstacle(now)
             && now.saturating_duration_since(since) >= WARN_AFTER
         {
-            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&hindrance));
+            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&obstacle));
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::clock::after;
 
 /// What the last reply of a store says about the next calls. Only another reply changes it, because a pause can be extended.
 #[derive(Clone, Copy)]
-pub(super) enum Outlook {
+pub(super) enum Forecast {
     /// The store has not replied yet.
     Unknown,
     Closed(Closure),
@@ -21,17 +21,17 @@ pub(super) enum Outlook {
 /// A pause or a used-up quota.
 #[derive(Clone, Copy)]
 pub(super) struct Closure {
-    pub(super) since: Instant,
-    pub(super) paused_until: Instant,
+    pub(in crate::broker) since: Instant,
+    pub(in crate::broker) paused_until: Instant,
     pub(super) check_at: Instant,
 }
 
-impl Outlook {
+impl Forecast {
     /// Returns the outlook that follows from a reply.
     ///
     /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message for
     /// the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
-    pub(super) fn after(self, reply: &Reply) -> Self {
+    pub(in crate::broker) fn after(self, reply: &Reply) -> Self {
         let now = reply.granted_at;
         let paused_until = reply.local(reply.grant.paused_until);
         // A process with a higher rate moves the next slot again and again. Only a request for calls can report that.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::schedule::{Pause, Reservation};
 use super::{LOG, SharedLimit, check_name};
 use crate::broker::Broker;
+use crate::broker::backend::shared_limit::{Pause, Reservation};
 use crate::error::warnings::limited_warn;
 use crate::error::{Escaped, Result};
 

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use super::refusal::Hindrance;
-use super::schedule::Reservation;
+use super::refusal::LimitObstacle;
 use super::slots::{Reply, Slots};
+use crate::broker::backend::shared_limit::Reservation;
 
 /// The slots of each limit, in the order in which a call waits for them. It needs one of each at the same moment.
 ///
@@ -17,7 +17,7 @@ pub(crate) struct Permits {
 }
 
 impl Permits {
-    pub(super) fn new(limits: Vec<Slots>) -> Self {
+    pub(in crate::broker) fn new(limits: Vec<Slots>) -> Self {
         let capacity = limits.iter().map(|slots| slots.spacing.capacity()).fold(usize::MAX, usize::min);
         Self { limits, capacity }
     }
@@ -65,8 +65,8 @@ impl Permits {
         self.limits.iter().filter_map(|slots| slots.deadline(now)).min()
     }
 
-    pub(crate) fn hindrance(&self, now: Instant) -> Option<Hindrance> {
-        self.limits.iter().find_map(|slots| slots.hindrance(now))
+    pub(crate) fn obstacle(&self, now: Instant) -> Option<LimitObstacle> {
+        self.limits.iter().find_map(|slots| slots.obstacle(now))
     }
 
     /// Returns the request for the limit with this index, if one is needed.

@@ -27,7 +27,7 @@ pub(super) struct Refusal {
 
 impl Refusal {
     /// Returns `None` if the reply has all slots that were asked for.
-    pub(super) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
+    pub(in crate::broker) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
         let Reply { request, grant, granted_at, .. } = *reply;
         let lead = LEAD.delay(1, reply.refusal_seed?);
         let next_slot = grant.first + i64::from(grant.spaced) * request.interval;
@@ -55,13 +55,17 @@ impl Refusal {
         })
     }
 
-    pub(super) fn hindrance(&self, limit: &Arc<str>) -> Option<Hindrance> {
-        self.rival.map(|interval| Hindrance::Rival { limit: Arc::clone(limit), interval, since: self.since })
+    pub(super) fn obstacle(&self, limit: &Arc<str>) -> Option<LimitObstacle> {
+        self.rival.map(|interval| LimitObstacle::Rival {
+            limit: Arc::clone(limit),
+            interval,
+            since: self.since,
+        })
     }
 }
 
 /// The reason, other than its rate, why a limit grants no slot.
-pub(crate) enum Hindrance {
+pub(crate) enum LimitObstacle {
     Pause {
         limit: Arc<str>,
         left: Duration,
@@ -75,7 +79,7 @@ pub(crate) enum Hindrance {
     },
 }
 
-impl fmt::Display for Hindrance {
+impl fmt::Display for LimitObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pause { limit, left, .. } => {

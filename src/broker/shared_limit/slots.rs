@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::forecast::{Closure, Outlook};
-use super::refusal::{Hindrance, Refusal};
-use super::schedule::{Grant, Refund, Reservation};
+use super::forecast::{Closure, Forecast};
+use super::refusal::{LimitObstacle, Refusal};
 use super::spacing::Spacing;
+use crate::broker::backend::shared_limit::{Grant, Refund, Reservation};
 use crate::clock::{after, earliest};
 
 /// The time after its grant at which any slot expires. So no call starts later than this after a pause, and consumers need
@@ -20,8 +20,8 @@ const LONGEST_REFUND: i64 = 1 << 50;
 
 /// The reply of a store, with the local times.
 pub(crate) struct Reply {
-    pub(super) request: Reservation,
-    pub(super) grant: Grant,
+    pub(in crate::broker) request: Reservation,
+    pub(in crate::broker) grant: Grant,
     pub(super) granted_at: Instant,
     /// The seed for the time of the next request, if this one has got fewer slots than it has asked for.
     pub(super) refusal_seed: Option<u64>,
@@ -33,7 +33,7 @@ impl Reply {
         after(self.granted_at, Duration::from_micros((time - self.grant.now).try_into().unwrap_or(0)))
     }
 
-    pub(super) fn calls(&self) -> u32 {
+    pub(in crate::broker) fn calls(&self) -> u32 {
         self.grant.at_once + self.grant.spaced
     }
 }
@@ -41,7 +41,7 @@ impl Reply {
 /// The permission for one call.
 #[derive(Clone, Copy)]
 pub(super) struct Slot {
-    pub(super) start: Instant,
+    pub(in crate::broker) start: Instant,
     granted_at: Instant,
     /// The start on the store's clock.
     store_time: i64,
@@ -62,7 +62,7 @@ struct Expired {
 }
 
 /// The slots of one consumer, or of the callers of `acquire`.
-pub(super) struct Slots {
+pub(in crate::broker) struct Slots {
     limit: Arc<str>,
     pub(super) spacing: Spacing,
     /// Earliest first.
@@ -71,7 +71,7 @@ pub(super) struct Slots {
     used: VecDeque<Slot>,
     expired: Option<Expired>,
     refusal: Option<Refusal>,
-    pub(super) outlook: Outlook,
+    pub(super) outlook: Forecast,
 }
 
 /// Answers questions.
@@ -115,19 +115,19 @@ impl Slots {
         earliest(earliest(start, expiry), earliest(self.ask_again_at(now), check))
     }
 
-    pub(super) fn hindrance(&self, now: Instant) -> Option<Hindrance> {
+    pub(super) fn obstacle(&self, now: Instant) -> Option<LimitObstacle> {
         match self.outlook.closure() {
             Some(Closure { since, paused_until, .. }) if paused_until > now => {
-                Some(Hindrance::Pause { limit: Arc::clone(&self.limit), left: paused_until - now, since })
+                Some(LimitObstacle::Pause { limit: Arc::clone(&self.limit), left: paused_until - now, since })
             }
-            _ => self.refusal.as_ref()?.hindrance(&self.limit),
+            _ => self.refusal.as_ref()?.obstacle(&self.limit),
         }
     }
 }
 
 /// Gets and uses slots.
 impl Slots {
-    pub(super) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
+    pub(in crate::broker) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
         Self {
             limit,
             spacing,
@@ -135,13 +135,13 @@ impl Slots {
             used: VecDeque::new(),
             expired: None,
             refusal: None,
-            outlook: Outlook::Unknown,
+            outlook: Forecast::Unknown,
         }
     }
 
     /// Returns a request that also hands back the expired slots. If it fails, they are lost, because the store may have
     /// taken them.
-    pub(super) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
+    pub(in crate::broker) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
         self.remove_expired(now);
         let interval = self.spacing.interval_micros();
         let calls = u32::try_from(calls).unwrap_or(u32::MAX);
@@ -195,7 +195,7 @@ impl Slots {
     }
 
     /// Uses a slot that is due.
-    pub(super) fn start(&mut self, now: Instant) {
+    pub(in crate::broker) fn start(&mut self, now: Instant) {
         let forgotten = self.used.partition_point(|slot| self.expires_at(*slot) <= now);
         self.used.drain(..forgotten);
         let slot = self.take(now);
@@ -221,9 +221,9 @@ impl Slots {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::super::schedule::Schedule;
     use super::super::store_clock::StoreClock;
     use super::{Reply, Slots, Spacing};
+    use crate::broker::backend::shared_limit::Schedule;
     use crate::clock::{Clock, SystemClock};
 
     const MILLISECOND: Duration = Duration::from_millis(1);

@@ -10,7 +10,7 @@ use super::LOG;
 use super::clients::Clients;
 use super::errors::Request;
 use super::names::Topic;
-use crate::broker::{Presence, Remark};
+use crate::broker::backend::{Presence, Remark};
 use crate::drivers::shared::memo::Memo;
 use crate::error::{Chain, Escaped, Result};
 

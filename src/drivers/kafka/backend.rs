@@ -20,10 +20,11 @@ use super::record::Record;
 use super::selection::Selection;
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Estimates, ListedQueue, Part, Presence, Publish, Purpose, QueueStats,
-    Retries, Survey, Totals, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Estimates, Part, Presence, Publish, Purpose, Retries, Survey, Tools, Totals, View,
+    Visitor,
 };
+use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::is_dead_letter_queue;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -240,10 +241,6 @@ impl Backend for Kafka {
         })
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move { Ok(self.clients.is_keyed(topic_of(queue)?).await?.then_some(1)) })
-    }
-
     fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { BrokerKind::KAFKA.keying.check_conversion(queue, max_per_key) })
     }
@@ -257,36 +254,6 @@ impl Backend for Kafka {
 
     fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move { Ok(self.count_all(&self.select(view).await?).await?.stats) })
-    }
-
-    /// Unlike `stats`, counts the retries that are due as ready, which needs their records.
-    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            let all = self.select(view).await?;
-            let (mut survey, mut presences) = (self.count_all(&all).await?, Vec::new());
-            for topics in all {
-                let Topics::Queue { main, retries, .. } = topics else { continue };
-                let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
-                if presence != Presence::Present && survey.remark.is_none() {
-                    survey.remark = activity::remark(&self.clients, main, survey.stats.ready > 0).await?;
-                }
-                presences.push(presence);
-                let Some(delayed @ 1..) = survey.stats.delayed else { continue };
-                let due = self
-                    .clients
-                    .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
-                // If the user may not read them, all count as due. Otherwise a scaler would strand them.
-                let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
-                survey.stats.ready += due.min(delayed);
-                survey.stats.delayed = Some(delayed.saturating_sub(due));
-                let age = earliest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default());
-                survey.oldest_other = survey.oldest_other.max(age);
-            }
-            let common =
-                presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
-            let purpose = if survey.remark.is_some() { Purpose::Unread } else { Purpose::Work };
-            Ok(Survey { presence: common.unwrap_or(Presence::Unknown), purpose, ..survey })
-        })
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
@@ -321,6 +288,52 @@ impl Backend for Kafka {
         })
     }
 
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.clients.close().await;
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for Kafka {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { Ok(self.clients.is_keyed(topic_of(queue)?).await?.then_some(1)) })
+    }
+
+    /// Unlike `stats`, counts the retries that are due as ready, which needs their records.
+    fn survey<'a>(&'a self, view: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            let all = self.select(view).await?;
+            let (mut survey, mut presences) = (self.count_all(&all).await?, Vec::new());
+            for topics in all {
+                let Topics::Queue { main, retries, .. } = topics else { continue };
+                let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
+                if presence != Presence::Present && survey.remark.is_none() {
+                    survey.remark = activity::remark(&self.clients, main, survey.stats.ready > 0).await?;
+                }
+                presences.push(presence);
+                let Some(delayed @ 1..) = survey.stats.delayed else { continue };
+                let due = self
+                    .clients
+                    .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
+                // If the user may not read them, all count as due. Otherwise a scaler would strand them.
+                let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
+                survey.stats.ready += due.min(delayed);
+                survey.stats.delayed = Some(delayed.saturating_sub(due));
+                let age = earliest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default());
+                survey.oldest_other = survey.oldest_other.max(age);
+            }
+            let common =
+                presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
+            let purpose = if survey.remark.is_some() { Purpose::Unread } else { Purpose::Work };
+            Ok(Survey { presence: common.unwrap_or(Presence::Unknown), purpose, ..survey })
+        }))
+    }
+
     fn age_of_oldest<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
         Box::pin(async move {
             let mut times = Vec::new();
@@ -340,11 +353,5 @@ impl Backend for Kafka {
 
     fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move { self.names().dead_letter_queue(queue, options) })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.clients.close().await;
-        })
     }
 }

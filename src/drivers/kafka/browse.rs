@@ -25,7 +25,7 @@ use super::packed::Packed;
 use super::record::Record;
 use super::signals::BadBatch;
 use super::threads::TICK;
-use crate::broker::{Part, Visitor};
+use crate::broker::backend::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;

@@ -16,7 +16,7 @@ use super::names::Role;
 use super::reading::Reading;
 use super::record::Record;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts, WaitingRetry};
+use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts, WaitingRetry};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
@@ -128,7 +128,7 @@ impl Driver for KafkaDriver {
         let keys = KeyFacts { is_left_to_consumer: self.inputs.is_keyed, ..KeyFacts::default() };
         SourceFacts {
             poll_interval: POLL_INTERVAL,
-            looks: true,
+            needs_checks: true,
             keys,
             retry_store: RetryStore::Position,
             ..SourceFacts::new("kafka", capabilities)
@@ -186,7 +186,7 @@ impl Driver for KafkaDriver {
         within(&SystemClock, limit, self.inputs.arrived.notified()).await;
     }
 
-    async fn look(&self, Look { is_first, .. }: Look) -> Result<Findings> {
+    async fn check(&self, Check { is_first, .. }: Check) -> Result<Findings> {
         if !is_first {
             self.inputs.refresh().await?;
         }

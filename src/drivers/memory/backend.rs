@@ -10,12 +10,15 @@ use super::dead_letters::DeadLettering;
 use super::driver::{Access, MemoryDriver};
 use super::store::{Bookmark, Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
-use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
-use crate::broker::{
-    Backend, Binding, BrokerFacts, Change, Grant, Key, ListedQueue, Pause, Publish, PublishOnce, Published,
-    QueueStats, RegisterSchedule, Registration, Reservation, Routed, Schedule, Survey, View, Visitor,
+use crate::broker::backend::refusals::{
+    cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported,
 };
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Change, Grant, Pause, Publish, PublishOnce, RegisterSchedule,
+    Registration, Reservation, Routed, Schedule, StorageKey, Survey, Tools, View, Visitor,
+};
+use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
+use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::clock::Clock;
 use crate::codec::queue::{is_dead_letter_queue, taken};
 use crate::drivers::shared::facts::{BrokerKind, Keying, Routing};
@@ -112,7 +115,11 @@ impl Drop for Connection {
 
 impl Backend for Connection {
     fn facts(&self) -> BrokerFacts {
-        let mut facts = BrokerFacts { system: BrokerKind::MEMORY.facts.system, ..self.kind().facts };
+        // An imitation refuses what its broker refuses, but stores messages in its own way.
+        let BrokerFacts { system, has_priority_property, stored_size, .. } = BrokerKind::MEMORY.facts;
+        let mut facts = BrokerFacts { system, has_priority_property, stored_size, ..self.kind().facts };
+        // The driver knows the queue behind an exchange, so the tools need not search for it.
+        facts.live.has_dead_letter_exchanges = false;
         // Unlike on RabbitMQ, dead letters stay in the order of their arrival.
         facts.live.sorts_by_priority = false;
         // There is no `hold`, so a redrive takes dead letters with a source.
@@ -259,14 +266,6 @@ impl Backend for Connection {
         })
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move {
-            let mut store = self.memory.0.lock();
-            let found = store.queue(queue)?;
-            Ok(if found.has_single_consumer() { Some(1) } else { found.max_per_key() })
-        })
-    }
-
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
             checks::ability(self.kind().keying == Keying::Stored, cannot_limit)?;
@@ -322,61 +321,14 @@ impl Backend for Connection {
         })
     }
 
-    fn survey<'a>(&'a self, view @ View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            self.check("stats", view)?;
-            let now = self.clock().now();
-            self.with(move |store| Ok(store.queue_at(now, queue)?.survey(&self.kind().facts.live, now)))
-        })
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let now = self.clock().now();
-            self.with(move |store| Ok(store.queue_at(now, queue)?.change(change, keys, now)))
-        })
-    }
-
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let now = self.clock().now();
-            self.with(move |store| {
-                store.queue_at(now, queue).map(|queue| queue.empty(&self.kind().facts.live))
-            })
-        })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { Ok(()) })
-    }
-
-    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move {
-            let mut store = self.memory.0.lock();
-            let dead_letters = match store.queue(queue) {
-                Ok(found) if found.spec().is_some() => DeadLettering::new(queue, found, options),
-                _ => return Ok(options.dead_letters_of(queue)),
-            };
-            dead_letters.find_queue(&mut store)
-        })
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         Box::pin(async move {
             checks::ability(self.kind().has_queue_list, cannot_list)?;
             self.with(|store| Ok(store.names().into_iter().map(ListedQueue::new).collect()))
-        })
-    }
-
-    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move {
-            let now = self.clock().now();
-            self.with(move |store| Ok(store.queue_at(now, queue)?.age_of_oldest(now)))
         })
     }
 
@@ -482,6 +434,67 @@ impl Backend for Connection {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.disconnect();
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for Connection {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            let mut store = self.memory.0.lock();
+            let found = store.queue(queue)?;
+            Ok(if found.has_single_consumer() { Some(1) } else { found.max_per_key() })
+        })
+    }
+
+    fn survey<'a>(&'a self, view @ View { queue, .. }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            self.check("stats", view)?;
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.survey(&self.kind().facts.live, now)))
+        }))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.change(change, keys, now)))
+        })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| {
+                store.queue_at(now, queue).map(|queue| queue.empty(&self.kind().facts.live))
+            })
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            let mut store = self.memory.0.lock();
+            let dead_letters = match store.queue(queue) {
+                Ok(found) if found.spec().is_some() => DeadLettering::new(queue, found, options),
+                _ => return Ok(options.dead_letters_of(queue)),
+            };
+            dead_letters.find_queue(&mut store)
+        })
+    }
+
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let now = self.clock().now();
+            self.with(move |store| Ok(store.queue_at(now, queue)?.age_of_oldest(now)))
         })
     }
 }

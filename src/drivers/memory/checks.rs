@@ -1,7 +1,7 @@
 //! Refuses the requests that the backend of the imitated broker would refuse.
 
 use super::store::Store;
-use crate::broker::View;
+use crate::broker::backend::View;
 use crate::codec::queue::{origin_of, taken};
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::facts::nats::{self, DEFAULT_GROUP};

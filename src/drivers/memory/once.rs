@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::{Instant, SystemTime};
 
 use super::store::{Operation, Store};
-use crate::broker::{Once, PublishOnce, Published, RegisterSchedule, Registration};
+use crate::broker::backend::{PublishOnce, RegisterSchedule, Registration};
+use crate::broker::{Once, Published};
 use crate::clock::after;
 use crate::drivers::shared::facts::{BrokerKind, nats};
 use crate::error::{Error, ErrorKind, Result};

@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::backend::Connection;
-use crate::broker::{Backend, Publish, Routed};
+use crate::broker::backend::{Backend, Publish, Routed};
 use crate::drivers::shared::calls::lost;
 use crate::error::Result;
 use crate::message::{DIRECT_REPLY_TO, Message};

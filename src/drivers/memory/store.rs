@@ -32,7 +32,7 @@ use self::waiting_retries::WaitingRetries;
 use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
-use crate::broker::Schedule;
+use crate::broker::backend::Schedule;
 use crate::broker::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem};
 use crate::clock::{Clock, after, earliest};
 use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing};

@@ -7,7 +7,7 @@ use super::browse::{age_of_earliest, count, page};
 use super::names::{self, Names};
 use super::queues::{Queue, check_deletion};
 use super::unacked::Unacked;
-use crate::broker::{Presence, Remark, Retries, Survey, Totals};
+use crate::broker::backend::{Presence, Remark, Retries, Survey, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
 
@@ -79,7 +79,12 @@ fn exhausted(Queue { stream, consumer }: &Queue) -> Option<Remark> {
     let is_resting =
         consumer.num_pending + consumer.num_ack_pending == 0 && Unacked::of(consumer) != Unacked::Mixed;
     let count = stream.content.messages.unsigned_abs();
-    (may_strand && is_resting && !stream.allow_msg_schedules && count > 0).then_some(Remark::Exhausted(count))
+    (may_strand && is_resting && !stream.allow_msg_schedules && count > 0).then(|| {
+        Remark::Other(format!(
+            "{count} undeliverable messages remain in the stream, because they reached `max_deliver` or do \
+             not match any consumer's filter; read them with `nats stream view`"
+        ))
+    })
 }
 
 fn presence(queues: &[&Queue]) -> Presence {

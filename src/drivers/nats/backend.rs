@@ -16,10 +16,11 @@ use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
 use super::{LOG, activity, browse, changes, queues};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
-    RegisterSchedule, Registration, Routed, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, Routed, StorageKey,
+    Survey, Tools, View, Visitor,
 };
+use crate::broker::{Broker, ListedQueue, Published, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::codec::queue::check_name;
 use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
@@ -157,55 +158,6 @@ impl Backend for Nats {
         })
     }
 
-    fn find_limits<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-    ) -> BoxFuture<'a, Result<Vec<&'static str>>> {
-        Box::pin(async move {
-            let has_age = self.publisher.copies_expire(&Names::new("find queue", queue, options)?).await?;
-            Ok(Vec::from_iter(has_age.then_some("max_age")))
-        })
-    }
-
-    fn redrive_caveats<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
-        Box::pin(async move {
-            let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
-            // A redrive to a stream without other readers keeps its stream and its subject.
-            Ok(is_private.then(|| vec![super::message::MOVED_HEADERS]))
-        })
-    }
-
-    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            let count = || async {
-                let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-                activity::survey(Api { session: &session, operation: "stats" }, &names).await
-            };
-            self.startup.if_first(count).await
-        })
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let (operation, session) = ("change messages", self.connection.get().await?);
-            changes::apply(
-                Api { session: &session, operation },
-                &Names::new(operation, queue, options)?,
-                change,
-                keys,
-            )
-            .await
-        })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.connection.get().await?.ping().await })
     }
@@ -229,20 +181,6 @@ impl Backend for Nats {
             };
             self.startup.if_first(list).await
         })
-    }
-
-    fn age_of_oldest<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move {
-            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            browse::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
-        })
-    }
-
-    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move { Names::new("find queue", queue, options).map(|names| names.dead_letters) })
     }
 
     fn publish_to<'a>(
@@ -277,5 +215,74 @@ impl Backend for Nats {
             self.owners.close().await;
             self.connection.close();
         })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for Nats {
+    fn find_limits<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            let has_age = self.publisher.copies_expire(&Names::new("find queue", queue, options)?).await?;
+            Ok(Vec::from_iter(has_age.then_some("max_age")))
+        })
+    }
+
+    fn redrive_caveats<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        Box::pin(async move {
+            let is_private = self.publisher.is_private(&Names::new("find queue", queue, options)?).await?;
+            // A redrive to a stream without other readers keeps its stream and its subject.
+            Ok(is_private.then(|| vec![super::message::MOVED_HEADERS]))
+        })
+    }
+
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            let count = || async {
+                let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+                activity::survey(Api { session: &session, operation: "stats" }, &names).await
+            };
+            self.startup.if_first(count).await
+        }))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let (operation, session) = ("change messages", self.connection.get().await?);
+            changes::apply(
+                Api { session: &session, operation },
+                &Names::new(operation, queue, options)?,
+                change,
+                keys,
+            )
+            .await
+        })
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+            browse::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move { Names::new("find queue", queue, options).map(|names| names.dead_letters) })
     }
 }

@@ -13,7 +13,8 @@ use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::queues::Queue;
 use super::unacked::Unacked;
 use super::{changes, checks, parts};
-use crate::broker::{ListedQueue, Part, QueueStats, Reach, Visitor};
+use crate::broker::backend::{Part, Reach, Visitor};
+use crate::broker::{ListedQueue, QueueStats};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -129,7 +130,7 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         let reader = Reader { api, names, main: &main, queue };
         let delivered = queue.consumer.delivered.stream_seq;
         let of_unacked = Unacked::of(&queue.consumer).part();
-        let has_unacked = match visitor.reach {
+        let has_unacked = match visitor.reach() {
             Reach::Browsed => true,
             Reach::Named => of_unacked != Part::Delayed,
             Reach::Exact => part == of_unacked && queue.consumer.num_ack_pending > 0,

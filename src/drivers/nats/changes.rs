@@ -9,28 +9,28 @@ use super::names::{self, Names};
 use super::parts;
 use super::queues::{Queue, is_private};
 use super::unacked::Unacked;
-use crate::broker::{Change, Key};
+use crate::broker::backend::{Change, StorageKey};
 use crate::error::{ErrorKind, Result};
 
 /// The number of messages that are changed at once.
 const MAX_CONCURRENT: usize = 16;
 
 /// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
-pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> Key {
+pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
     match i64::try_from(sequence) {
         Ok(sequence) if is_private(&queue.stream, &names.group) => {
-            Key::Number(if is_delivered { -sequence } else { sequence })
+            StorageKey::Number(if is_delivered { -sequence } else { sequence })
         }
-        _ => Key::Fixed(
+        _ => StorageKey::Fixed(
             "windlass does not modify a stream that another application or consumer may use; use the `nats \
              stream` commands instead",
         ),
     }
 }
 
-pub(super) async fn apply(api: Api<'_>, names: &Names, change: Change, keys: &[Key]) -> Result<u64> {
+pub(super) async fn apply(api: Api<'_>, names: &Names, change: Change, keys: &[StorageKey]) -> Result<u64> {
     let queue = &Queue::get(api, &names.queue, &names.group).await?;
-    let keys = keys.iter().filter_map(Key::number);
+    let keys = keys.iter().filter_map(StorageKey::number);
     let changes = Vec::from_iter(keys.map(|key| Box::pin(apply_to(api, names, queue, change, key))));
     stream::iter(changes)
         .buffered(MAX_CONCURRENT)

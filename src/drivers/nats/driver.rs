@@ -16,7 +16,7 @@ use super::recheck::Lookout;
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::shared::facts::BrokerKind;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, SourceFacts};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, RetryLimits};
@@ -121,7 +121,7 @@ impl Driver for NatsDriver {
         SourceFacts {
             retry_limits: RetryLimits { retention: *self.receiver.max_age.lock(), ..RetryLimits::NONE },
             poll_interval: LONG_WAIT * 2,
-            looks: true,
+            needs_checks: true,
             lost_connections: self.connection.lost_connections(),
             ..SourceFacts::new("nats", capabilities)
         }
@@ -150,8 +150,8 @@ impl Driver for NatsDriver {
         token.is_forgotten()
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
-        self.lookout.look(&self.connection.get().await?, &self.receiver, request).await
+    async fn check(&self, request: Check) -> Result<Findings> {
+        self.lookout.check(&self.connection.get().await?, &self.receiver, request).await
     }
 
     async fn wait(&self) {

@@ -17,7 +17,7 @@ use super::receiver::{Hazards, Receiver};
 use super::{retention, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::missing;
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Chain, ErrorKind, Result};
 
 /// The time between two looks while the source has messages. A shorter `ack_wait` applies to them at once.
@@ -54,17 +54,17 @@ impl Lookout {
         Self { first, survey: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
     }
 
-    pub(super) async fn look(
+    pub(super) async fn check(
         &self,
         session: &Arc<Session>,
         receiver: &Receiver,
-        look: Look,
+        check: Check,
     ) -> Result<Findings> {
-        let (api, mut findings) = (Api { session, operation: look.operation }, Findings::default());
+        let (api, mut findings) = (Api { session, operation: check.operation }, Findings::default());
         findings.busy_interval = Some(BUSY_INTERVAL);
-        match Box::pin(self.read(session, receiver, look)).await {
+        match Box::pin(self.read(session, receiver, check)).await {
             // Deliveries need neither the API of a cluster nor the permission for it.
-            Err(error) if !look.is_first && error.kind() == ErrorKind::Refused => {
+            Err(error) if !check.is_first && error.kind() == ErrorKind::Refused => {
                 findings.warn(
                     "settings",
                     format!(
@@ -90,9 +90,9 @@ impl Lookout {
     }
 
     /// Reads the consumers and, if it is time, the streams. Returns an error if the queue is gone.
-    async fn read(&self, session: &Arc<Session>, receiver: &Receiver, look: Look) -> Result<()> {
-        let api = Api { session, operation: look.operation };
-        if look.is_first {
+    async fn read(&self, session: &Arc<Session>, receiver: &Receiver, check: Check) -> Result<()> {
+        let api = Api { session, operation: check.operation };
+        if check.is_first {
             try_join_all(receiver.pullers().map(|puller| puller.check_permission(session))).await?;
         } else {
             let found =
@@ -109,7 +109,7 @@ impl Lookout {
         }
         // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
         let seeks_twins =
-            !look.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
+            !check.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
         let twins = receiver.pullers().filter(|_| seeks_twins).map(|puller| &puller.durable);
         let twins =
             try_join_all(twins.map(|durable| twins::check_existing(api, &durable.stream, &durable.name)));

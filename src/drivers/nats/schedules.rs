@@ -9,7 +9,7 @@ use serde_json::json;
 use super::api::Api;
 use super::connection::LIMIT;
 use super::{LOG, names, replicas};
-use crate::broker::{RegisterSchedule, Registration};
+use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::{Chain, ErrorKind, Escaped, Result};

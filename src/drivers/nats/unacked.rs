@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::api::Consumer;
-use crate::broker::Part;
+use crate::broker::backend::Part;
 
 /// The time that the server gets to deliver a message again after its lease.
 const MARGIN: Duration = Duration::from_secs(1);

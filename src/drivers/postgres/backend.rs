@@ -21,10 +21,11 @@ use super::registry::PostgresRegistry;
 use super::server::Server;
 use super::session::Profile;
 use super::{browse, changes, keyed, progress, queues, schema};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
-    PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
+    Reservation, StorageKey, Survey, Tools, View, Visitor,
 };
+use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::shared::exclusive::{Owner, Owners};
 use crate::drivers::shared::facts::BrokerKind;
@@ -241,12 +242,6 @@ impl Backend for PostgresBackend {
         Box::pin(keyed::convert(&self.counting, queue, max_per_key))
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move {
-            Ok(keyed::Settings::read(&self.connection, "find queue", queue).await?.max_per_key)
-        })
-    }
-
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(self.limits.reserve(limit, request))
     }
@@ -261,28 +256,6 @@ impl Backend for PostgresBackend {
 
     fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move { Ok(browse::count(&self.counting, view.queue).await?.stats) })
-    }
-
-    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(browse::survey(&self.counting, queue))
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(changes::apply(&self.connection, queue, change, keys))
-    }
-
-    fn hold<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        step: Hold,
-        key: &'a Key,
-    ) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(changes::hold(&self.connection, queue, step, key))
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
@@ -305,10 +278,6 @@ impl Backend for PostgresBackend {
         Box::pin(browse::list(&self.counting))
     }
 
-    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(browse::age_of_oldest(&self.counting, queue))
-    }
-
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
         Box::pin(async move { schema::migration::migrate(&self.server, lock_wait).await.map(Some) })
     }
@@ -322,6 +291,44 @@ impl Backend for PostgresBackend {
             self.limits.connection.close().await;
             self.once.connection.close().await;
         })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for PostgresBackend {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            Ok(keyed::Settings::read(&self.connection, "find queue", queue).await?.max_per_key)
+        })
+    }
+
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(browse::survey(&self.counting, queue)))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(changes::apply(&self.connection, queue, change, keys))
+    }
+
+    fn hold<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        step: Hold,
+        key: &'a StorageKey,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(changes::hold(&self.connection, queue, step, key))
+    }
+
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(browse::age_of_oldest(&self.counting, queue))
     }
 }
 

@@ -13,9 +13,13 @@ use super::policies::{self, without_policy};
 use super::priorities::{Index, levels, priority, with_priority};
 use super::queues::{is_missing, live_queues, name_missing};
 use super::{bookmark, progress};
-use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Remark, Survey, View, Visitor};
+use crate::broker::backend::{KeyCounts, Part, Presence, Remark, StorageKey, Survey, View, Visitor};
+use crate::broker::{ListedQueue, QueueStats};
 use crate::codec::queue::missing;
 use crate::error::Result;
+
+const CONVERTING: &str = "the queue is being converted, so consumers receive no messages; if the conversion was \
+     interrupted, run `windlass convert` again";
 
 const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 
@@ -128,7 +132,7 @@ pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey
         presence: Presence::by_leases(&stats),
         oldest_other: age(row, "oldest_in_flight"),
         oldest_retry: age(row, "oldest_retry"),
-        remark: row.get::<_, bool>("is_converting").then_some(Remark::Converting),
+        remark: row.get::<_, bool>("is_converting").then(|| Remark::Other(CONVERTING.into())),
         keys,
         ..stats.into()
     })
@@ -213,7 +217,7 @@ impl Section<'_> {
             smallest_page = SKIPPING_PAGE;
             for ((message, token), row) in read("browse", &rows, queue)?.into_iter().zip(&rows) {
                 if !row.get::<_, bool>("is_listed") {
-                    visitor.visit_at(message, Key::Number(token.number));
+                    visitor.visit_at(message, StorageKey::Number(token.number));
                     smallest_page = 0;
                 }
             }

@@ -16,7 +16,7 @@ use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::{missing, taken};
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The number of dead rows in one queue that deserves a warning.
@@ -78,7 +78,7 @@ const SEVERAL_POLLS: Duration = Duration::from_secs(1);
 /// The checks of one source.
 pub(super) struct Checks<'a> {
     pub(super) connection: &'a Connection,
-    pub(super) look: Look,
+    pub(super) check: Check,
     pub(super) queue: &'a str,
 }
 
@@ -89,7 +89,7 @@ impl Checks<'_> {
         access: &Access,
         findings: &mut Findings,
     ) -> Result<(RowKey, Index)> {
-        let Self { connection, look: Look { operation, is_first }, queue } = *self;
+        let Self { connection, check: Check { operation, is_first }, queue } = *self;
         let Access { dead_letters, is_chosen, discards, is_owner } = access;
         let values = [(&queue as _, Type::TEXT), (dead_letters as _, Type::TEXT)];
         let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
@@ -138,7 +138,7 @@ impl Checks<'_> {
     pub(super) async fn check_locks(&self, empty_fetches: &AtomicU32, findings: &mut Findings) -> Result<()> {
         let overdue = async || -> Result<Option<i64>> {
             let rows =
-                self.connection.query(self.look.operation, OVERDUE, &[(&self.queue, Type::TEXT)]).await?;
+                self.connection.query(self.check.operation, OVERDUE, &[(&self.queue, Type::TEXT)]).await?;
             Ok(rows.first().map(|row| row.get(0)))
         };
         // An idle source hardly fetches, so its look needs no further statement.
@@ -158,8 +158,8 @@ impl Checks<'_> {
     /// Warns if an old snapshot keeps many dead rows at the start of the queue. Returns their number, or 0 if
     /// counting takes too long.
     pub(super) async fn check_dead_rows(&self, findings: &mut Findings) -> Result<u32> {
-        let Self { connection, look, queue } = *self;
-        let count = async || match Head::start().survey(connection, look.operation, queue, Pace::PLAIN).await
+        let Self { connection, check, queue } = *self;
+        let count = async || match Head::start().survey(connection, check.operation, queue, Pace::PLAIN).await
         {
             // Fetches may still work, because they start at their head.
             Err(error) if error.kind() == ErrorKind::Timeout => Ok(None),
@@ -173,7 +173,7 @@ impl Checks<'_> {
         if let Some(few @ ..TOO_MANY) = dead {
             return Ok(few);
         }
-        let holder = match connection.query(look.operation, HOLDER, &[]).await {
+        let holder = match connection.query(check.operation, HOLDER, &[]).await {
             Err(error) if error.kind() == ErrorKind::Refused => {
                 Some("a long-running transaction; find it in `pg_stat_activity` and end it".to_owned())
             }

@@ -31,7 +31,7 @@ use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::codec::queue::{missing, taken};
 use crate::drivers::shared::progress::ProgressWriter;
 use crate::drivers::shared::retention::trimmer::Trimmer;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, Settlement};
@@ -342,7 +342,7 @@ impl Driver for PostgresDriver {
             is_worth_repeating,
             // One statement polls for all sources.
             poll_interval: LONGEST_WAIT,
-            looks: true,
+            needs_checks: true,
             retry_store: RetryStore::Message,
             keys: self.keys.get(),
             lost_connections: self.member.lost_connections(),
@@ -423,22 +423,22 @@ impl Driver for PostgresDriver {
         }
     }
 
-    async fn look(&self, look: Look) -> Result<Findings> {
-        let connection = match look.is_first {
+    async fn check(&self, check: Check) -> Result<Findings> {
+        let connection = match check.is_first {
             true => self.opener.upgrade().ok_or_else(closed)?,
             false => self.member.connection()?,
         };
-        let checks = Checks { connection: &connection, look, queue: &self.queue };
+        let checks = Checks { connection: &connection, check, queue: &self.queue };
         let mut findings = Findings::default();
         let (row_key, index) = checks.check_access(&self.access, &mut findings).await?;
         *self.row_key() = row_key;
         self.priorities.set_index(index);
         self.trimmer.wake();
-        if !look.is_first {
+        if !check.is_first {
             remove_expired_keys(&connection).await;
         }
         if self.promotes.load(Relaxed)
-            && let Some(cause) = keyed::recheck(&connection, look.operation, &self.queue).await?
+            && let Some(cause) = keyed::recheck(&connection, check.operation, &self.queue).await?
         {
             findings.block("conversion", cause);
         }

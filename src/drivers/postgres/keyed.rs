@@ -10,7 +10,7 @@ use super::pool::FETCHING;
 use super::queues::{self, live_queues, name_missing};
 use super::schema;
 use super::session::Profile;
-use crate::broker::{KeyCounts, RetryingKey};
+use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::error::{Error, ErrorKind, Result};

@@ -13,7 +13,7 @@ use super::connection::{Connection, LIMIT};
 use super::schema;
 use super::server::Server;
 use super::session::{Profile, Session};
-use crate::broker::{Grant, Pause, Reservation, Schedule};
+use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = Reservation::OPERATION;

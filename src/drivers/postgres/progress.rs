@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::member::Member;
 use super::pool::closed;
-use crate::broker::{Retries, Totals};
+use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
 

@@ -5,7 +5,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::errors::classify;
 use super::queues::{is_missing, live_queues};
-use crate::broker::{RegisterSchedule, Registration};
+use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;
 

@@ -37,8 +37,8 @@
 //! orders = {}
 //! bills = { max-length = 50000 } # further keys for the policy of the queue
 //! # "#;
-//! # let deployment: windlass::admin::Deployment = toml::from_str(text).unwrap();
-//! # assert!(format!("{deployment:?}").contains("50000"));
+//! # #[cfg(feature = "cli")] let deployment: windlass::admin::Deployment = toml::from_str(text).unwrap();
+//! # #[cfg(feature = "cli")] assert!(format!("{deployment:?}").contains("50000"));
 //! ```
 //!
 //! A program that runs on several brokers passes both to [`Connector::admin`](crate::Connector::admin), and calls

@@ -17,16 +17,18 @@ use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
 use super::rules::declaration::Declaration;
 use super::rules::refuse_reserved_name;
-use crate::broker::refusals::unsupported;
+use crate::broker::backend::refusals::unsupported;
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools,
+    View, Visitor,
+};
 use crate::broker::topology::delayed::asks_for_delay;
 use crate::broker::topology::routing::follow;
 use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscriber_stem};
-use crate::broker::{
-    Backend, Binding, Broker, BrokerFacts, Change, Key, Presence, Publish, QueueStats, Routed, Survey, View,
-    Visitor,
-};
+use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::missing_exchange;
+use crate::drivers::rabbitmq::rules::declaration::purpose_of;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
@@ -182,14 +184,6 @@ impl Backend for RabbitBackend {
         })
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move {
-            check("find queue", queue)?;
-            let profile = inspect(&self.client, "find queue", queue).await?;
-            Ok(self.client.is_keyed("find queue", queue, &profile).await?.then_some(1))
-        })
-    }
-
     fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { BrokerKind::RABBITMQ.keying.check_conversion(queue, max_per_key) })
     }
@@ -205,69 +199,6 @@ impl Backend for RabbitBackend {
         Box::pin(async move { Ok(self.count(view).await?.stats) })
     }
 
-    fn survey<'a>(&'a self, view @ View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            let survey = self.count(view).await?;
-            if survey.presence == Presence::Present
-                || survey.stats.ready == 0
-                || options.dead_letters_of(queue) == queue
-            {
-                return Ok(survey);
-            }
-            SystemClock.sleep(CONSUMER_GAP).await;
-            self.count(view).await
-        })
-    }
-
-    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
-        Box::pin(async move {
-            check("find queue", queue)?;
-            let profile = inspect(&self.client, "find queue", queue).await?;
-            let Some(declaration) = profile.declaration else {
-                let text = match profile.is_other_product {
-                    true => {
-                        "this broker does not expose queue arguments over AMQP; look them up in its management UI"
-                    }
-                    false => {
-                        "cannot read the queue's arguments; grant the user the configure permission on the queue"
-                    }
-                };
-                return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
-            };
-            Ok(declaration.removing_arguments().collect())
-        })
-    }
-
-    fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(async move { Ok(self.client.find_wait_queues("find queue", queue).await?.queues) })
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            match change {
-                Change::RunNow => run_now(&self.client, queue, keys).await,
-                Change::Delete => Err(unsupported("delete messages")),
-            }
-        })
-    }
-
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            check("empty queue", queue)?;
-            let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
-            self.client
-                .on_channel("empty queue", purge)
-                .await
-                .map(u64::from)
-                .map_err(|error| error.with_context("queue", queue))
-        })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.client.publisher.ping())
     }
@@ -280,13 +211,6 @@ impl Backend for RabbitBackend {
         Box::pin(async move {
             check_source("browse", queue, options)?;
             scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
-        })
-    }
-
-    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move {
-            check_source("find queue", queue, options)?;
-            self.client.find_dead_letters(queue, options).await
         })
     }
 
@@ -390,6 +314,97 @@ impl Backend for RabbitBackend {
             restorer_task.abort();
             ways_task.abort();
             futures::join!(consuming.close(), probes.close(), publisher.close());
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for RabbitBackend {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move {
+            check("find queue", queue)?;
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            Ok(self.client.is_keyed("find queue", queue, &profile).await?.then_some(1))
+        })
+    }
+
+    fn survey<'a>(
+        &'a self,
+        view @ View { queue, options }: View<'a>,
+    ) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            let survey = self.count(view).await?;
+            if survey.presence == Presence::Present
+                || survey.stats.ready == 0
+                || options.dead_letters_of(queue) == queue
+            {
+                return Ok(survey);
+            }
+            SystemClock.sleep(CONSUMER_GAP).await;
+            self.count(view).await
+        }))
+    }
+
+    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            check("find queue", queue)?;
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            let Some(declaration) = profile.declaration else {
+                let text = match profile.is_other_product {
+                    true => {
+                        "this broker does not expose queue arguments over AMQP; look them up in its management UI"
+                    }
+                    false => {
+                        "cannot read the queue's arguments; grant the user the configure permission on the queue"
+                    }
+                };
+                return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
+            };
+            Ok(declaration.removing_arguments().collect())
+        })
+    }
+
+    fn find_purpose<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Purpose>>> {
+        Box::pin(async move { purpose_of(self.find_limits(view).await).map(Some) })
+    }
+
+    fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move { Ok(self.client.find_wait_queues("find queue", queue).await?.queues) })
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            match change {
+                Change::RunNow => run_now(&self.client, queue, keys).await,
+                Change::Delete => Err(unsupported("delete messages")),
+            }
+        })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            check("empty queue", queue)?;
+            let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
+            self.client
+                .on_channel("empty queue", purge)
+                .await
+                .map(u64::from)
+                .map_err(|error| error.with_context("queue", queue))
+        })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            check_source("find queue", queue, options)?;
+            self.client.find_dead_letters(queue, options).await
         })
     }
 }

@@ -18,8 +18,8 @@ use std::time::Duration;
 pub(crate) use self::headers::HeaderFormat;
 pub(crate) use self::keying::Keying;
 use super::publishing::size::check_size;
-use crate::broker::refusals::cannot_deduplicate;
-use crate::broker::{BrokerFacts, CheckText, LiveFacts};
+use crate::broker::backend::refusals::cannot_deduplicate;
+use crate::broker::backend::{BrokerFacts, CheckText, LiveFacts};
 use crate::engine::RetryStore;
 use crate::source::{Body, RetryLimits};
 
@@ -148,6 +148,7 @@ impl BrokerKind {
         ..Self::new(BrokerFacts {
             has_delays: false,
             has_priorities: true,
+            has_priority_property: true,
             has_native_dead_letters: true,
             check_window: |_, _| Err(cannot_deduplicate()),
             check_size: |message| {
@@ -283,6 +284,7 @@ impl BrokerKind {
             check_delay: sqs::check_delay,
             check_window: sqs::check_window,
             check_size: sqs::check_size,
+            stored_size: sqs::stored_size,
             ..usual("aws_sqs", live::SQS)
         })
     };

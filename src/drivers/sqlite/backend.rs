@@ -13,10 +13,11 @@ use super::jobs::Access;
 use super::leases::Source;
 use super::options::{Mode, Options};
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Migration, Pause, Publish,
-    PublishOnce, Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
+    Reservation, StorageKey, Survey, Tools, View, Visitor,
 };
+use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::SystemClock;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::drivers::shared::exclusive::{Owner, Owners};
@@ -136,10 +137,6 @@ impl Backend for SqliteBackend {
         Box::pin(keyed::convert(&self.database, queue, max_per_key))
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(keyed::max_per_key(&self.database, queue))
-    }
-
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(limits::reserve(&self.database, limit, request))
     }
@@ -156,28 +153,6 @@ impl Backend for SqliteBackend {
         Box::pin(browse::stats(&self.database, queue))
     }
 
-    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(browse::survey(&self.database, queue))
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(changes::apply(&self.database, queue, change, keys))
-    }
-
-    fn hold<'a>(
-        &'a self,
-        View { queue, .. }: View<'a>,
-        step: Hold,
-        key: &'a Key,
-    ) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(changes::hold(&self.database, queue, step, key))
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(check_file(&self.database, &self.options, "check health"))
     }
@@ -188,10 +163,6 @@ impl Backend for SqliteBackend {
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         Box::pin(browse::list(&self.database))
-    }
-
-    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(browse::age_of_oldest(&self.database, queue))
     }
 
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
@@ -207,5 +178,41 @@ impl Backend for SqliteBackend {
             self.owners.close().await;
             self.database.close().await;
         })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for SqliteBackend {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(keyed::max_per_key(&self.database, queue))
+    }
+
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(browse::survey(&self.database, queue)))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(changes::apply(&self.database, queue, change, keys))
+    }
+
+    fn hold<'a>(
+        &'a self,
+        View { queue, .. }: View<'a>,
+        step: Hold,
+        key: &'a StorageKey,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(changes::hold(&self.database, queue, step, key))
+    }
+
+    fn age_of_oldest<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(browse::age_of_oldest(&self.database, queue))
     }
 }

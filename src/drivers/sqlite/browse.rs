@@ -15,7 +15,8 @@ use super::message::{Stored, select_ready};
 use super::priorities::{self, select_urgent};
 use super::progress;
 use super::transaction::Transaction;
-use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use crate::broker::backend::{Part, Presence, StorageKey, Survey, Visitor};
+use crate::broker::{ListedQueue, QueueStats};
 use crate::error::Result;
 
 const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
@@ -226,7 +227,7 @@ async fn scan_range(
         let Some(last) = rows.last() else { return Ok(()) };
         position = (last.due_at, last.number);
         for row in rows {
-            let key = Key::Number(row.number);
+            let key = StorageKey::Number(row.number);
             visitor.visit_at(row.into_message(queue), key);
         }
     }

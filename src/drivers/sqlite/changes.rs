@@ -2,7 +2,7 @@
 
 use super::database::{Call, Database};
 use super::jobs::Access;
-use crate::broker::{Change, Hold, Key};
+use crate::broker::backend::{Change, Hold, StorageKey};
 use crate::error::Result;
 
 const DELETE: &str = "
@@ -20,12 +20,17 @@ WHERE number = ?1 AND queue = ?2 AND coalesce(ends_at, 0) <= ?3";
 const RELEASE: &str = "UPDATE windlass_leases SET ends_at = 0 WHERE number = ?1 AND delivery IS NULL";
 const DELETE_HELD: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
-pub(super) async fn apply(database: &Database, queue: &str, change: Change, keys: &[Key]) -> Result<u64> {
+pub(super) async fn apply(
+    database: &Database,
+    queue: &str,
+    change: Change,
+    keys: &[StorageKey],
+) -> Result<u64> {
     let (operation, statement) = match change {
         Change::Delete => ("delete messages", DELETE),
         Change::RunNow => ("run messages now", RUN_NOW),
     };
-    let (queue, numbers) = (queue.to_owned(), Vec::from_iter(keys.iter().filter_map(Key::number)));
+    let (queue, numbers) = (queue.to_owned(), Vec::from_iter(keys.iter().filter_map(StorageKey::number)));
     let changed = database.run(Call::new(operation, Access::Durable), move |transaction| {
         transaction.check_queue(operation, &queue)?;
         let now = transaction.now;
@@ -36,7 +41,7 @@ pub(super) async fn apply(database: &Database, queue: &str, change: Change, keys
     changed.await
 }
 
-pub(super) async fn hold(database: &Database, queue: &str, step: Hold, key: &Key) -> Result<bool> {
+pub(super) async fn hold(database: &Database, queue: &str, step: Hold, key: &StorageKey) -> Result<bool> {
     let (queue, number) = (queue.to_owned(), key.number());
     let changed = database.run(Call::new("redrive", Access::Durable), move |transaction| match step {
         Hold::Take => transaction.execute(TAKE, (number, &queue, transaction.now, Hold::MILLIS)),

@@ -6,15 +6,15 @@ use super::errors::{Failure, Outcome};
 use super::leases::Source;
 use super::transaction::Transaction;
 use super::{LOG, clock, wal};
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::Escaped;
 
-pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Look) -> Outcome<Findings> {
+pub(super) fn check(transaction: &mut Transaction<'_>, source: &Source, check: Check) -> Outcome<Findings> {
     let (Source { queue, dead_letters, .. }, mut findings) = (source, Findings::default());
-    source.check_queue(transaction, look.operation)?;
+    source.check_queue(transaction, check.operation)?;
     if !source.creates_dead_letters && !transaction.has_queue(dead_letters)? {
-        if look.is_first {
-            return Err(Failure::missing_queue(look.operation, dead_letters));
+        if check.is_first {
+            return Err(Failure::missing_queue(check.operation, dead_letters));
         }
         findings.warn(
             "dead-letter queue",

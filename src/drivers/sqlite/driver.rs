@@ -16,7 +16,7 @@ use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::shared::progress::ProgressWriter;
 use crate::drivers::shared::retention::Retention;
 use crate::drivers::shared::retention::trimmer::Trimmer;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{Action, Check, Driver, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Nack, Settlement};
@@ -64,7 +64,7 @@ impl Driver for SqliteDriver {
             largest_fetch: LARGEST_JOB,
             // The worker polls for all sources.
             poll_interval: LONGEST_WAIT,
-            looks: true,
+            needs_checks: true,
             retry_store: RetryStore::Message,
             keys: self.source.keys.get(),
             ..SourceFacts::new("sqlite", Capabilities::new().with_lease(Some(self.source.lease)))
@@ -133,12 +133,12 @@ impl Driver for SqliteDriver {
         self.source.woken.notified().await;
     }
 
-    async fn look(&self, look: Look) -> Result<Findings> {
+    async fn check(&self, check: Check) -> Result<Findings> {
         let source = Arc::clone(&self.source);
         // Takes the write lock, so that a source on a read-only file fails when it opens.
-        let call = if look.is_first { Call::new } else { Call::of_source }(look.operation, Access::Write);
+        let call = if check.is_first { Call::new } else { Call::of_source }(check.operation, Access::Write);
         let findings =
-            self.database.run(call, move |transaction| checks::look(transaction, &source, look)).await?;
+            self.database.run(call, move |transaction| checks::check(transaction, &source, check)).await?;
         self.trimmer.wake();
         Ok(findings)
     }

@@ -13,7 +13,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::transaction::Transaction;
 use super::{migrations, queues};
-use crate::broker::{KeyCounts, RetryingKey};
+use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::codec::queue::{dead_letter_queue, taken};
 use crate::drivers::shared::escaping;
 use crate::error::Result;

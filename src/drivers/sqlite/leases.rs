@@ -15,7 +15,7 @@ use super::message::{Mark, Stored, Token, select_ready};
 use super::priorities::{self, select_urgent};
 use super::queues;
 use super::transaction::{Transaction, millis};
-use crate::broker::View;
+use crate::broker::backend::View;
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{missing, taken};

@@ -9,7 +9,7 @@ use super::errors::Outcome;
 use super::jobs::Access;
 use super::migrations;
 use super::transaction::Transaction;
-use crate::broker::{Grant, Pause, Reservation, Schedule};
+use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 

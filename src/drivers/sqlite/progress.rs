@@ -9,7 +9,7 @@ use super::database::{Call, Database};
 use super::errors::Outcome;
 use super::jobs::Access;
 use super::transaction::Transaction;
-use crate::broker::{Retries, Totals};
+use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
 

@@ -2,7 +2,7 @@
 
 use super::database::{Call, Database};
 use super::jobs::Access;
-use crate::broker::{RegisterSchedule, Registration};
+use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;
 

@@ -19,10 +19,11 @@ use super::purge::purge;
 use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::{copy, targets};
-use crate::broker::{
-    Backend, BrokerFacts, Estimates, ListedQueue, Publish, PublishOnce, Published, QueueStats,
-    RegisterSchedule, Registration, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools,
+    View, Visitor,
 };
+use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
@@ -147,10 +148,6 @@ impl Backend for SqsBackend {
         })
     }
 
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move { Ok(Name::new(queue).is_fifo().then_some(1)) })
-    }
-
     fn create_keyed_queue<'a>(
         &'a self,
         queue: &'a str,
@@ -187,22 +184,6 @@ impl Backend for SqsBackend {
         Box::pin(async move { Queue::find(&self.connection, "stats", queue).await?.stats().await })
     }
 
-    fn survey<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            let stats = self.stats(view).await?;
-            Ok(Survey { estimates: Estimates::ALL, hides_retries: stats.in_flight > Some(0), ..stats.into() })
-        })
-    }
-
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let queue = Queue::find(&self.connection, "empty queue", queue).await?;
-            // The reply to a purge has no number.
-            let stats = queue.stats().await?;
-            purge(&queue).await.map(|()| Survey::from(stats).known())
-        })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.connection.ping("check health"))
     }
@@ -228,6 +209,36 @@ impl Backend for SqsBackend {
         Box::pin(browse::list(&self.connection))
     }
 
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.connection.close() })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for SqsBackend {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { Ok(Name::new(queue).is_fifo().then_some(1)) })
+    }
+
+    fn survey<'a>(&'a self, view: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            let stats = self.stats(view).await?;
+            Ok(Survey { estimates: Estimates::ALL, hides_retries: stats.in_flight > Some(0), ..stats.into() })
+        }))
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let queue = Queue::find(&self.connection, "empty queue", queue).await?;
+            // The reply to a purge has no number.
+            let stats = queue.stats().await?;
+            purge(&queue).await.map(|()| Survey::from(stats).known())
+        })
+    }
+
     fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
             match async {
@@ -243,9 +254,5 @@ impl Backend for SqsBackend {
                 found => found,
             }
         })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.connection.close() })
     }
 }

@@ -14,7 +14,7 @@ use super::queue::{Policy, Queue, Settings};
 use super::targets::Targets;
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::is_dead_letter_queue;
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::{Destination, SourceOptions};
 
@@ -87,7 +87,11 @@ impl Checks {
         Destination::Queue(second.unwrap_or(first).clone())
     }
 
-    pub(super) async fn look(&self, queue: &Queue, Look { operation, is_first }: Look) -> Result<Findings> {
+    pub(super) async fn check(
+        &self,
+        queue: &Queue,
+        Check { operation, is_first }: Check,
+    ) -> Result<Findings> {
         let (queue, before) = (&Queue { operation, ..queue.clone() }, self.known());
         let is_busy =
             |error: &Error| is_brief(error) && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other);

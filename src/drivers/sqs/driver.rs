@@ -10,7 +10,7 @@ use super::order::Sorted;
 use super::queue::Policy;
 use super::receiver::SHORT_WAIT;
 use crate::clock::LONGEST_WAIT;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Check, Driver, Fetch, Findings, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
@@ -93,7 +93,7 @@ impl Driver for SqsDriver {
                 // Longer than the default, because a request to a distant region takes longer.
                 Policy::None | Policy::Unknown => Duration::from_millis(500),
             },
-            looks: true,
+            needs_checks: true,
             lost_connections: queue.connection.lost_connections(),
             ..SourceFacts::new("aws_sqs", capabilities)
         }
@@ -113,8 +113,8 @@ impl Driver for SqsDriver {
         fetched.map_err(|error| error.with_transient(true))
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
-        Box::pin(self.deliveries.checks.look(&self.deliveries.queue, request)).await
+    async fn check(&self, request: Check) -> Result<Findings> {
+        Box::pin(self.deliveries.checks.check(&self.deliveries.queue, request)).await
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {

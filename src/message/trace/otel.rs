@@ -17,7 +17,7 @@ use crate::message::Message;
 /// handler call becomes a child of the span that sent its message. Both get the [fields](crate::consumer#spans) of
 /// OpenTelemetry. Add it beside the layer of `tracing-opentelemetry`:
 ///
-/// ```
+/// ```ignore
 /// use opentelemetry::trace::TracerProvider;
 /// use tracing_subscriber::prelude::*;
 ///

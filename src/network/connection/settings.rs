@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Fix, Result};
 /// | `tls.ca_file` and the other fields of [`Tls`] | `<PREFIX>_TLS_CA_FILE` and so on | `tls_ca_file` and so on |
 ///
 /// ```
-/// # #[cfg(feature = "serde")]
+/// # #[cfg(feature = "cli")]
 /// # fn main() -> Result<(), toml::de::Error> {
 /// let settings: windlass::connection::Settings = toml::from_str(r#"
 ///     url = "redis://orders@redis.internal"
@@ -29,7 +29,7 @@ use crate::error::{Error, ErrorKind, Fix, Result};
 /// "#)?;
 /// # Ok(())
 /// # }
-/// # #[cfg(not(feature = "serde"))]
+/// # #[cfg(not(feature = "cli"))]
 /// # fn main() {}
 /// ```
 #[derive(Clone, Default, PartialEq, Eq)]

@@ -170,7 +170,7 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
 fn describe_missing(broker: &Broker, status: &QueueStatus) -> String {
     let name = status.dead_letter_queue.clone().unwrap_or_else(|| dead_letter_queue(&status.queue));
     let missing = format!("The dead-letter queue {name} does not exist.");
-    if broker.system() != "rabbitmq" {
+    if !broker.live_facts().has_dead_letter_exchanges {
         return missing;
     }
     let or_look_up =

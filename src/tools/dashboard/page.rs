@@ -9,7 +9,7 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 
 use super::App;
 use super::selection::{List, Selection};
-use crate::broker::{Emptying, RetryPlace};
+use crate::broker::backend::{Emptying, RetryPlace};
 use crate::error::{Chain, Error, ErrorKind};
 use crate::tools::overview::QueueStatus;
 use crate::tools::overview::monitor::{Board, Fault, Patience};
@@ -28,6 +28,8 @@ pub(super) struct Frame {
     pub(super) can_empty: bool,
     /// True if delayed messages can only run all at once.
     pub(super) can_run_all: bool,
+    /// True if the messages in flight include those that wait for a retry.
+    pub(super) has_retries_in_flight: bool,
 }
 
 impl App {
@@ -42,6 +44,7 @@ impl App {
                 None => &[List::Ready, List::Delayed],
             },
             can_run_all: facts.retries == RetryPlace::WaitQueues && broker.has_catalog(),
+            has_retries_in_flight: facts.retries == RetryPlace::InFlight,
             is_read_only: self.is_read_only,
             can_change: facts.no_changes.is_none(),
             can_empty: !matches!(facts.emptying, Emptying::Never(_)),

@@ -6,7 +6,7 @@ use futures::FutureExt;
 
 use super::action::Action;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Change, Hold, Key};
+use crate::broker::backend::{Change, Hold, StorageKey};
 use crate::error::{Chain, Escaped, Result};
 use crate::message::Message;
 use crate::tools::pacer::Pacer;
@@ -46,7 +46,9 @@ impl DeadLetters {
                 Some(message) => self.redrive_held(message, &batch[0], location).await.map(u64::from),
                 None => {
                     self.broker
-                        .call("delete messages", |backend| backend.change(view, Change::Delete, batch))
+                        .call("delete messages", |backend| {
+                            backend.tools().change(view, Change::Delete, batch)
+                        })
                         .await
                 }
             };
@@ -57,9 +59,9 @@ impl DeadLetters {
     }
 
     /// Returns false if another run has taken the dead letter.
-    async fn redrive_held(&self, message: Message, key: &Key, location: &Location) -> Result<bool> {
+    async fn redrive_held(&self, message: Message, key: &StorageKey, location: &Location) -> Result<bool> {
         let view = self.broker.view(&location.queue, &location.options)?;
-        let hold = |step| self.broker.call("redrive", move |backend| backend.hold(view, step, key));
+        let hold = |step| self.broker.call("redrive", move |backend| backend.tools().hold(view, step, key));
         if !hold(Hold::Take).await? {
             return Ok(false);
         }
@@ -80,14 +82,15 @@ impl DeadLetters {
     }
 
     /// Returns the keys of the selected dead letters, and for a redrive also their messages.
-    async fn find_keys(&self, action: Action) -> Result<Option<(Summary, Vec<Key>, Vec<Message>)>> {
+    async fn find_keys(&self, action: Action) -> Result<Option<(Summary, Vec<StorageKey>, Vec<Message>)>> {
         let (mut keys, mut copies, mut bytes, mut is_possible) = (Vec::new(), Vec::new(), 0, true);
         let keep = |message: Message, key| {
             if action == Action::Redrive {
                 bytes += message.size();
                 copies.push(message.without_origin_header());
             }
-            is_possible = !matches!(key, Key::Fixed(_)) && copies.len() <= MAX_COPIES && bytes <= MAX_BYTES;
+            is_possible =
+                !matches!(key, StorageKey::Fixed(_)) && copies.len() <= MAX_COPIES && bytes <= MAX_BYTES;
             keys.push(key);
             if is_possible { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };

@@ -24,7 +24,7 @@ pub(in crate::tools) struct Location {
 impl DeadLetters {
     pub(in crate::tools) async fn find(&self) -> Result<Location> {
         let named = self.named_by_driver().await?;
-        if self.broker.system() != "rabbitmq" || !self.is_default(&named) {
+        if !self.broker.live_facts().has_dead_letter_exchanges || !self.is_default(&named) {
             return Ok(named);
         }
         // Any other error is left to the command, which may need no permission to count.
@@ -51,7 +51,9 @@ impl DeadLetters {
     async fn named_by_driver(&self) -> Result<Location> {
         self.options.check(&self.queue)?;
         let view = self.broker.view(&self.queue, &self.options)?;
-        Ok(self.location(self.broker.call("find queue", |backend| backend.dead_letter_queue(view)).await?))
+        Ok(self.location(
+            self.broker.call("find queue", |backend| backend.tools().dead_letter_queue(view)).await?,
+        ))
     }
 
     fn is_default(&self, location: &Location) -> bool {

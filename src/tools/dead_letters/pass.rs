@@ -17,7 +17,7 @@ use futures::future::{join_all, try_join_all};
 use super::overrun::Overrun;
 use super::overtaking::Overtaking;
 use super::stock::Stock;
-use crate::broker::LiveFacts;
+use crate::broker::backend::LiveFacts;
 use crate::clock::{Clock, after, within};
 use crate::error::Result;
 use crate::message::Message;

@@ -11,7 +11,7 @@ use super::by_age::ByAge;
 use super::filter::Verdict;
 use super::stock::Stock;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Count, Key, Part, Reach, Visitor};
+use crate::broker::backend::{Count, Part, Reach, StorageKey, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -100,7 +100,7 @@ impl DeadLetters {
     pub(super) async fn scan_for(
         &self,
         action: Option<Action>,
-        visit: impl FnMut(Message, Key) -> ControlFlow<()> + Send,
+        visit: impl FnMut(Message, StorageKey) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
         let location = &self.find().await?;
         let total = match self.count_in(location).await {
@@ -116,7 +116,7 @@ impl DeadLetters {
         location: &Location,
         counted: Option<Stock>,
         action: Option<Action>,
-        mut visit: impl FnMut(Message, Key) -> ControlFlow<()> + Send,
+        mut visit: impl FnMut(Message, StorageKey) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
         if !self.is_newest_first {
             return self.look_in_order(location, counted, action, &mut visit).await;
@@ -142,7 +142,7 @@ impl DeadLetters {
         location: &Location,
         counted: Option<Stock>,
         action: Option<Action>,
-        visit: &mut (dyn FnMut(Message, Key) -> ControlFlow<()> + Send),
+        visit: &mut (dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send),
     ) -> Result<Summary> {
         let stock = counted.unwrap_or_default();
         let total = stock.known;

@@ -1,7 +1,7 @@
 //! Counts the dead letters of a queue, including those that another run holds.
 
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Count, Presence, Report};
+use crate::broker::backend::{Count, Presence, Report};
 use crate::error::Result;
 
 /// The content of a dead-letter queue.

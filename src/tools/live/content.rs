@@ -1,7 +1,7 @@
 //! Counts the messages that a repair of a whole queue would affect.
 
 use super::WaitingMessages;
-use crate::broker::{Count, Presence, RetryPlace, Survey, WaitQueue};
+use crate::broker::backend::{Count, Presence, RetryPlace, Survey, WaitQueue};
 use crate::error::Result;
 
 pub(super) struct Content {

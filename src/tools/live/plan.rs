@@ -8,7 +8,7 @@ use futures::future::{BoxFuture, Shared};
 
 use super::WaitingMessages;
 use super::whole_queue::Census;
-use crate::broker::{Change, Count, Key, WaitQueue};
+use crate::broker::backend::{Change, Count, StorageKey, WaitQueue};
 use crate::codec::queue::origin_of;
 use crate::error::Result;
 use crate::precompiled::Precompiled;
@@ -46,7 +46,7 @@ pub struct Plan {
 }
 
 pub(super) enum Work {
-    Change(Change, Vec<Key>),
+    Change(Change, Vec<StorageKey>),
     /// Empties these wait queues and the queue with a command of the broker.
     Purge(Vec<WaitQueue>),
     /// Has the content that was confirmed, if any.
@@ -147,14 +147,15 @@ impl Plan {
         })
     }
 
-    async fn change(&self, change: Change, keys: &[Key], done: &mut u64) -> Result<()> {
+    async fn change(&self, change: Change, keys: &[StorageKey], done: &mut u64) -> Result<()> {
         let WaitingMessages { broker, queue, options, .. } = &self.messages;
         let view = broker.view(queue, options)?;
         for batch in keys.chunks(BATCH) {
             if self.stop.clone().now_or_never().is_some() {
                 break;
             }
-            *done += broker.call("change messages", |backend| backend.change(view, change, batch)).await?;
+            *done +=
+                broker.call("change messages", |backend| backend.tools().change(view, change, batch)).await?;
             (self.on_progress)(*done);
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use super::content::Content;
 use super::plan::{Plan, Work};
 use super::{WaitingMessage, WaitingMessages};
-use crate::broker::{Change, Key, Part, RetryPlace};
+use crate::broker::backend::{Change, Part, RetryPlace, StorageKey};
 use crate::error::Result;
 use crate::error::text::age;
 use crate::precompiled::Precompiled;
@@ -22,7 +22,7 @@ const IN_FLIGHT: &str = "a message that is in flight cannot be changed; stop its
 /// The keys that a scan has found, and the messages that cannot be changed.
 #[derive(Default)]
 pub(super) struct Found {
-    keys: Vec<Key>,
+    keys: Vec<StorageKey>,
     /// The number of such messages for each reason.
     skipped: BTreeMap<&'static str, usize>,
     scope: Scope,
@@ -88,7 +88,7 @@ impl WaitingMessages {
         let keys = content
             .wait_queues
             .iter()
-            .flat_map(|queue| (0..queue.messages).map(|_| Key::from(queue.name.clone())));
+            .flat_map(|queue| (0..queue.messages).map(|_| StorageKey::from(queue.name.clone())));
         let keys = Vec::from_iter(keys.take(self.limit));
         let caveat = (content.delayed_in_place > 0).then(|| {
             format!(
@@ -105,8 +105,8 @@ impl WaitingMessages {
         let now = self.broker.clock().wall();
         let mut keep = |waiting: WaitingMessage, key| {
             match key {
-                Key::Fixed(reason) => *found.skipped.entry(reason).or_default() += 1,
-                Key::InFlight(_) => *found.skipped.entry(IN_FLIGHT).or_default() += 1,
+                StorageKey::Fixed(reason) => *found.skipped.entry(reason).or_default() += 1,
+                StorageKey::InFlight(_) => *found.skipped.entry(IN_FLIGHT).or_default() += 1,
                 key => {
                     found.keys.push(key);
                     found.scope.note(&waiting.message, || Some(state(&waiting, now)));

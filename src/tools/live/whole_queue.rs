@@ -4,7 +4,8 @@ use super::WaitingMessages;
 use super::content::Content;
 use super::plan::{Plan, Work};
 use super::selected::Found;
-use crate::broker::{Broker, Change, Emptying, WaitQueue};
+use crate::broker::Broker;
+use crate::broker::backend::{Change, Emptying, WaitQueue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::precompiled::Precompiled;
 use crate::source::SourceOptions;
@@ -131,7 +132,7 @@ impl WaitingMessages {
     /// Empties the queue with the broker's command, and adds the deleted messages to `done`.
     pub(super) async fn purge(&self, wait_queues: &[WaitQueue], done: &mut u64) -> Result<()> {
         let (broker, plain) = (&self.broker, SourceOptions::default());
-        let empty = |view| broker.call("empty queue", move |backend| backend.empty(view));
+        let empty = |view| broker.call("empty queue", move |backend| backend.tools().empty(view));
         // In this order, a message whose delay ends meanwhile is not missed.
         for wait in wait_queues {
             *done += empty(broker.view(&wait.name, &plain)?).await?;

@@ -9,10 +9,10 @@ use super::Counts;
 use super::flow::WINDOW;
 use super::recent::Recent;
 use super::tracker::Signs;
-use crate::broker::{
-    Broker, Count, Estimates, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report, RetryPlace, Survey,
-    Threatened,
+use crate::broker::backend::{
+    Count, Estimates, KeyCounts, Presence, Purpose, Remark, Report, RetryPlace, Survey, Threatened,
 };
+use crate::broker::{Broker, ListedQueue};
 use crate::codec::queue::{dead_letter_queue, origin_of};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -106,7 +106,8 @@ impl Entry {
             ..Signs::default()
         };
         let is_final = has_letters_of_others || purpose == Purpose::Log;
-        let remark = survey.remark.or_else(|| self.threatened(own_report, is_final).map(Remark::Policies));
+        let remark =
+            survey.remark.or_else(|| Some(Remark::Other(self.threatened(own_report, is_final)?.to_string())));
         Ok(Counted { counts, signs, remark, keys: survey.keys })
     }
 
@@ -190,25 +191,18 @@ impl Entry {
             return Ok(None);
         }
         let view = broker.view(&self.queue.name, &self.options)?;
-        let oldest = broker.call("stats", |backend| backend.age_of_oldest(view)).await;
+        let oldest = broker.call("stats", |backend| backend.tools().age_of_oldest(view)).await;
         Ok(optional(oldest, "the age of the oldest message")?.flatten())
     }
 
     async fn purpose(&self, broker: &Broker, survey: &Survey) -> Result<Purpose> {
         let looks_abandoned = survey.presence == Presence::Absent && survey.stats.ready > 0;
-        match self.queue.report {
-            None if looks_abandoned && broker.system() == "rabbitmq" => self.probe_purpose(broker).await,
-            _ => Ok(survey.purpose),
+        if self.queue.report.is_some() || !looks_abandoned {
+            return Ok(survey.purpose);
         }
-    }
-
-    /// Reads the arguments of a RabbitMQ queue without the management API.
-    async fn probe_purpose(&self, broker: &Broker) -> Result<Purpose> {
-        let limits = match broker.removing_settings(&self.queue.name, &self.options).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Purpose::Log),
-            limits => optional(limits, "the TTL of the queue")?.unwrap_or_default(),
-        };
-        Ok(if limits.contains(&"x-message-ttl") { Purpose::Timer } else { Purpose::Work })
+        let view = broker.view(&self.queue.name, &self.options)?;
+        let found = broker.call("find queue", |backend| backend.tools().find_purpose(view)).await;
+        Ok(optional(found, "the TTL of the queue")?.flatten().unwrap_or(survey.purpose))
     }
 
     /// Looks for a destination in one message.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::broker::Count;
+use crate::broker::backend::Count;
 
 /// The numbers of a queue. Each field is `None` if the broker does not report it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Counts;
-use crate::broker::{ReportedFlow, Retries, Totals};
+use crate::broker::backend::{ReportedFlow, Retries, Totals};
 use crate::clock::backoff::LONGEST_RETRY_PAUSE;
 
 /// The time over which rates are measured, and after which a lack of progress is reported.

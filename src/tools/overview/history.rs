@@ -98,7 +98,7 @@ mod tests {
     use std::time::Duration;
 
     use super::{Counts, Trend};
-    use crate::broker::Count;
+    use crate::broker::backend::Count;
 
     /// Returns a sample for every 10 s of a minute. `ready` gets the seconds since its start.
     fn minute(ready: fn(u64) -> u64) -> Vec<(Duration, Counts)> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::monitor::{Board, Monitor, Patience};
 use super::{Count, Counts, Overview, QueueStatus};
-use crate::broker::Remark;
+use crate::broker::backend::Remark;
 use crate::precompiled::Precompiled;
 
 /// The scrapes within 5 s share one count. Each waits for half of the usual time limit of Prometheus.

@@ -9,7 +9,7 @@ mod tests;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::broker::Step;
+use crate::broker::backend::Step;
 
 /// The number of steps by which the two halves of a failure can be apart, because each channel reports on its own timer.
 const SKEW: usize = 2;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
 use super::recent::Recent;
 use super::{Counts, QueueStatus, StuckReason, Verdict};
-use crate::broker::{Count, Totals};
+use crate::broker::backend::{Count, Totals};
 
 /// The facts besides its counts on which the verdict about a queue depends.
 #[derive(Debug, Clone, Copy, Default)]

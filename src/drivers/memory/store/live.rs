@@ -6,14 +6,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::{Delayed, LeaseEnds, Queue, Ready, Stored};
-use crate::broker::{
-    Change, Emptying, Key, KeyCounts, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey,
-    Totals,
+use crate::broker::QueueStats;
+use crate::broker::backend::{
+    Change, Emptying, KeyCounts, LiveFacts, Part, Presence, Retries, RetryPlace, StorageKey, Survey, Totals,
 };
 use crate::message::Message;
 
-fn key(number: u64) -> Key {
-    Key::Number(number.cast_signed())
+fn key(number: u64) -> StorageKey {
+    StorageKey::Number(number.cast_signed())
 }
 
 /// The place of a message in the list of the backlog: its level and its position.
@@ -61,14 +61,14 @@ impl Queue {
         last: &mut Bookmark,
         limit: usize,
         (now, wall): (Instant, SystemTime),
-    ) -> Vec<(Message, Key)> {
+    ) -> Vec<(Message, StorageKey)> {
         if part == Part::InFlight {
             let start = last.in_flight.map_or(Unbounded, Excluded);
             let page = self.in_flight.range((start, Unbounded)).take(limit).map(|(delivery, entry)| {
                 last.in_flight = Some(*delivery);
                 let since =
                     entry.fetched_at.and_then(|time| wall.checked_sub(now.saturating_duration_since(time)));
-                (entry.stored.message_at(now, wall), Key::InFlight(since))
+                (entry.stored.message_at(now, wall), StorageKey::InFlight(since))
             });
             return page.collect();
         }
@@ -86,8 +86,9 @@ impl Queue {
     }
 
     /// Returns the number of changed messages.
-    pub(crate) fn change(&mut self, change: Change, keys: &[Key], now: Instant) -> u64 {
-        let numbers: HashSet<_> = keys.iter().filter_map(Key::number).map(i64::cast_unsigned).collect();
+    pub(crate) fn change(&mut self, change: Change, keys: &[StorageKey], now: Instant) -> u64 {
+        let numbers: HashSet<_> =
+            keys.iter().filter_map(StorageKey::number).map(i64::cast_unsigned).collect();
         let delayed = Vec::from_iter(self.delayed.keys().copied());
         let chosen = delayed.into_iter().filter(|(_, number)| numbers.contains(number));
         let taken = Vec::from_iter(chosen.filter_map(|place| self.delayed.remove(&place)));

@@ -6,7 +6,7 @@ use std::mem::take;
 use std::time::Instant;
 
 use super::{Queue, Stored, next_number};
-use crate::broker::{KeyCounts, RetryingKey};
+use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::drivers::shared::facts::Keying;
 use crate::message::Message;
 use crate::source::KeyFacts;

@@ -9,7 +9,8 @@ use super::parking::VirtualHost;
 use super::policies::Policies;
 use super::reports::read;
 use super::{Admin, Deployment};
-use crate::broker::{ListedQueue, Step};
+use crate::broker::ListedQueue;
+use crate::broker::backend::Step;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "list queues";

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use super::plan::{DELIVERY_LIMIT, arguments_of, policy_name};
 use super::queue_type::{Overflow, QueueType};
 use super::retention::{has_own_overflow, is_old_default};
+use crate::broker::backend::{Hazard, Hazards, Limit};
 use crate::broker::topology::standard::standard_queue;
-use crate::broker::{Hazard, Hazards, Limit};
 use crate::codec::queue::dead_letter_queue;
 
 const LIMITS: [Limit; 5] =

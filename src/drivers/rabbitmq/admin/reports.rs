@@ -7,9 +7,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::policies::{Policies, is_own};
-use crate::broker::{
-    Hazards, ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Step, Totals, WaitQueue,
-};
+use crate::broker::backend::{Hazards, Purpose, Report, ReportedFlow, Retries, Step, Totals, WaitQueue};
+use crate::broker::{ListedQueue, QueueStats};
 use crate::codec::queue::{FAILING_MARKER, RETRY_MARKER, dead_letter_queue, is_marker};
 
 /// The counters of deliveries that have ended. A redelivery follows a requeue.

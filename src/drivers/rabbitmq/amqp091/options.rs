@@ -1,6 +1,7 @@
 //! Opens a broker from a [`Config`], or from the settings that all brokers share.
 
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -22,20 +23,19 @@ use crate::drivers::rabbitmq::rules::priority_guard::PriorityGuard;
 use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
-use crate::network::connection::ConnectionEvent;
 use crate::precompiled::Precompiled;
 
 /// Opens `amqp://` or `amqps://`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     let settings = Arc::new((Config::from_endpoint(&mut endpoint)?, endpoint.clone()));
-    let rabbit = RabbitMq::with_config(move || {
+    let config: GetConfig = Arc::new(move || {
         let settings = Arc::clone(&settings);
-        async move {
+        Box::pin(async move {
             let (config, endpoint) = &*settings;
             Ok(config.clone().with_login(endpoint.login().await?))
-        }
+        })
     });
-    RabbitMq { endpoint, ..rabbit }.connect().await
+    RabbitMq { config, endpoint }.connect().await
 }
 
 /// The options of a connection to RabbitMQ.
@@ -59,21 +59,7 @@ impl RabbitMq {
             compression: config.compression,
             ..Endpoint::default()
         };
-        Self { endpoint, ..Self::with_config(move || std::future::ready(Ok(config.clone()))) }
-    }
-
-    /// Calls a function for the settings of each connection, so that rotated passwords are used. The call may take up to
-    /// 10 s. The parameters `startup_timeout_ms` and `payload_compression` have no effect here.
-    pub fn with_config<F: Future<Output = Result<Config>> + Send + 'static>(
-        config: impl Fn() -> F + Send + Sync + 'static,
-    ) -> Self {
-        Self { config: Arc::new(move || Box::pin(config())), endpoint: Endpoint::default() }
-    }
-
-    /// Calls a function when one of the connections opens, is lost or is blocked. These events are also logged.
-    pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
-        self.endpoint.on_event = Some(Arc::new(observe));
-        self
+        Self { config: Arc::new(move || Box::pin(ready(Ok(config.clone())))), endpoint }
     }
 
     /// Connects. Tries for up to 30 s while no host answers. Later, lost connections are opened again without a limit.

@@ -17,18 +17,23 @@ use super::in_order::InOrder;
 use super::management::{Exchange, Management};
 use super::publisher::Publisher;
 use super::sorting::Arguments;
-use super::subscription::{Purpose, Subscription};
+use super::subscription::{Subscription, Usage};
 use super::topic::TopicExchange;
 use super::wait_queues::{self, Home};
+use crate::broker::QueueStats;
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor,
+};
 use crate::broker::topology::BindingSpec;
 use crate::broker::topology::standard::standard_queue;
-use crate::broker::{Backend, Binding, BrokerFacts, Publish, QueueStats, Routed, Survey, View, Visitor};
 use crate::clock::SystemClock;
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
 use crate::drivers::rabbitmq::restore::lock::Locking;
 use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
-use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
+use crate::drivers::rabbitmq::rules::declaration::{
+    DeadLetterTarget, Declaration, purpose_of, stream_refused,
+};
 use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq::rules::refuse_reserved_name;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
@@ -80,7 +85,7 @@ impl Amqp10Backend {
         Management::new(&self.server, operation)
     }
 
-    fn subscription(&self, View { queue, options }: View<'_>, purpose: Purpose) -> Arc<Subscription> {
+    fn subscription(&self, View { queue, options }: View<'_>, purpose: Usage) -> Arc<Subscription> {
         Arc::new(Subscription {
             server: Arc::clone(&self.server),
             queue: queue.to_owned(),
@@ -94,7 +99,7 @@ impl Amqp10Backend {
             ways: Arc::clone(&self.ways),
             _restorer_task: Arc::clone(&self.restorer_task),
             registration: None.into(),
-            closing: if purpose == Purpose::Browse { self.closing.clone() } else { TaskTracker::new() },
+            closing: if purpose == Usage::Browse { self.closing.clone() } else { TaskTracker::new() },
             purpose,
         })
     }
@@ -114,7 +119,7 @@ impl Amqp10Backend {
 
     async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
         let view = View { queue: name, options: &SourceOptions::default() };
-        let driver = self.driver(self.subscription(view, Purpose::Own(exclusive)));
+        let driver = self.driver(self.subscription(view, Usage::Own(exclusive)));
         driver.occupy().await?;
         open_source(driver).await
     }
@@ -127,7 +132,7 @@ impl Backend for Amqp10Backend {
 
     fn source<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
-            let subscription = self.subscription(view, Purpose::Consume);
+            let subscription = self.subscription(view, Usage::Consume);
             *subscription.registration.lock() = Some(self.restorer.register(&subscription.queue)?);
             let driver = self.driver(Arc::clone(&subscription));
             let source = Engine::open(driver, Arc::new(SystemClock)).await?;
@@ -236,29 +241,7 @@ impl Backend for Amqp10Backend {
     }
 
     fn stats<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { Ok(self.survey(view).await?.stats) })
-    }
-
-    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move { self.manage("stats").count(queue).await.map(Survey::from) })
-    }
-
-    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
-        Box::pin(async move {
-            let declaration = self.manage("find queue").describe(queue).await?.declaration;
-            if declaration.text("x-queue-type") == Some("stream") {
-                return Err(stream_refused("find queue", queue));
-            }
-            Ok(declaration.removing_arguments().collect())
-        })
-    }
-
-    fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(async move { Ok(wait_queues::find(&mut self.manage("find queue"), queue).await?.queues) })
-    }
-
-    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move { self.manage("empty queue").empty(queue).await })
+        Box::pin(async move { Ok(Survey::from(self.manage("stats").count(view.queue).await?).stats) })
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
@@ -271,23 +254,8 @@ impl Backend for Amqp10Backend {
         visitor: Visitor<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let driver = self.driver(self.subscription(View { queue, options }, Purpose::Browse));
+            let driver = self.driver(self.subscription(View { queue, options }, Usage::Browse));
             browse::scan(|| self.manage("browse"), driver, View { queue, options }, visitor).await
-        })
-    }
-
-    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move {
-            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
-                return Ok(options.dead_letters_of(queue));
-            }
-            let found = self.manage("find queue").describe(queue).await?;
-            if let Some(DeadLetterTarget::Queue(name)) = found.dead_letter_target() {
-                return Ok(name.to_owned());
-            }
-            let text = "windlass cannot see which queue is bound to the dead-letter exchange; set \
-                `dead_letter_queue` to that queue";
-            Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
         })
     }
 
@@ -354,6 +322,53 @@ impl Backend for Amqp10Backend {
             self.publisher.close();
             self.closing.close();
             self.closing.wait().await;
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for Amqp10Backend {
+    fn survey<'a>(&'a self, View { queue, .. }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move { self.manage("stats").count(queue).await.map(Survey::from) }))
+    }
+
+    fn find_limits<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        Box::pin(async move {
+            let declaration = self.manage("find queue").describe(queue).await?.declaration;
+            if declaration.text("x-queue-type") == Some("stream") {
+                return Err(stream_refused("find queue", queue));
+            }
+            Ok(declaration.removing_arguments().collect())
+        })
+    }
+
+    fn find_purpose<'a>(&'a self, view: View<'a>) -> BoxFuture<'a, Result<Option<Purpose>>> {
+        Box::pin(async move { purpose_of(self.find_limits(view).await).map(Some) })
+    }
+
+    fn wait_queues<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move { Ok(wait_queues::find(&mut self.manage("find queue"), queue).await?.queues) })
+    }
+
+    fn empty<'a>(&'a self, View { queue, .. }: View<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move { self.manage("empty queue").empty(queue).await })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+                return Ok(options.dead_letters_of(queue));
+            }
+            let found = self.manage("find queue").describe(queue).await?;
+            if let Some(DeadLetterTarget::Queue(name)) = found.dead_letter_target() {
+                return Ok(name.to_owned());
+            }
+            let text = "windlass cannot see which queue is bound to the dead-letter exchange; set \
+                `dead_letter_queue` to that queue";
+            Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
         })
     }
 }

@@ -6,7 +6,7 @@ use super::driver::Amqp10Driver;
 use super::management::{Access, Management};
 use super::names;
 use super::spent::is_spent;
-use crate::broker::{View, Visitor};
+use crate::broker::backend::{View, Visitor};
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
 use crate::drivers::rabbitmq::rules::{Depth, Extent};

@@ -12,14 +12,14 @@ use super::connection::{LOG, Server};
 use super::description::Description;
 use super::management::{Access, Management};
 use super::names;
-use crate::broker::View;
+use crate::broker::backend::View;
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{missing, missing_exchange};
 use crate::drivers::rabbitmq::rules::declaration::{
     DeadLetterTarget, Declaration, QueueAddress, missing_target_warning,
 };
 use crate::drivers::rabbitmq::rules::risks::hazards;
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::SourceOptions;
@@ -79,7 +79,7 @@ impl Checks {
     }
 
     /// Repeats the last warnings if the broker cannot be asked.
-    pub(super) async fn look(&self, request: Look, server: &Server, view: View<'_>) -> Result<Findings> {
+    pub(super) async fn check(&self, request: Check, server: &Server, view: View<'_>) -> Result<Findings> {
         let mut node = Management::new(server, request.operation);
         match node.connect().await {
             Ok(()) => self.inspect(&mut node, server, view, request.is_first).await?,

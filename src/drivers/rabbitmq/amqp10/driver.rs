@@ -16,10 +16,10 @@ use super::link::{Link, Token};
 use super::management::Management;
 use super::publisher::Publisher;
 use super::receiver::Receiver;
-use super::subscription::{Purpose, Subscription};
+use super::subscription::{Subscription, Usage};
 use super::wait_queues::Home;
 use super::{names, outcome, release, retention, retry_marker, spent};
-use crate::broker::View;
+use crate::broker::backend::View;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::subscriber_stem;
 use crate::clock::{Clock, SystemClock};
@@ -35,7 +35,7 @@ use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::engine::{
-    Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SortedQueue, SourceFacts,
+    Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts,
 };
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -57,8 +57,8 @@ impl Amqp10Driver {
         let shared = Arc::clone(&subscription);
         let receiver =
             Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
-        let retry_marker = rules::retry_marker::name(&subscription.queue)
-            .filter(|_| subscription.purpose == Purpose::Consume);
+        let retry_marker =
+            rules::retry_marker::name(&subscription.queue).filter(|_| subscription.purpose == Usage::Consume);
         Self {
             subscription,
             publisher,
@@ -86,7 +86,7 @@ impl Amqp10Driver {
     fn dead_letter_queue(&self) -> String {
         let Subscription { queue, options, purpose, .. } = &*self.subscription;
         match purpose {
-            Purpose::Own(Exclusive::Subscriber) => options.dead_letters_of(&subscriber_stem(queue)),
+            Usage::Own(Exclusive::Subscriber) => options.dead_letters_of(&subscriber_stem(queue)),
             _ => options.dead_letters_of(queue),
         }
     }
@@ -124,7 +124,7 @@ impl Amqp10Driver {
     async fn end(&self, link: Link, receiver: &Receiver) -> Result<()> {
         let (session, Subscription { server, purpose, queue, .. }) =
             (link.close().await?, &*self.subscription);
-        if *purpose == Purpose::Own(Exclusive::Claim)
+        if *purpose == Usage::Own(Exclusive::Claim)
             && let Err(error) =
                 Box::pin(WayBuilder::release_claim(queue, Home { server, queue, owner: None }.commands()))
                     .await
@@ -134,7 +134,7 @@ impl Amqp10Driver {
                 "the exchange for delayed messages stays for the next owner"
             );
         }
-        if let (Purpose::Own(_), Some(queue)) = (purpose, receiver.description.get())
+        if let (Usage::Own(_), Some(queue)) = (purpose, receiver.description.get())
             && let Err(error) = exclusive::delete(server, "close", session, &queue.name).await
         {
             let error = Chain(&error);
@@ -160,7 +160,7 @@ impl Settling<'_> {
             Action::Extend => return Ok(()),
             Action::Retry { message, delay } => match self.driver.subscription.purpose {
                 // This future is large.
-                Purpose::Own(exclusive) => {
+                Usage::Own(exclusive) => {
                     Box::pin(self.retry_as_copy(exclusive, token, message, *delay)).await?
                 }
                 _ => {
@@ -356,13 +356,13 @@ impl Driver for Amqp10Driver {
     fn facts(&self) -> SourceFacts {
         let Subscription { server, checks, purpose, .. } = &*self.subscription;
         // A copy goes to the end of its queue.
-        let retries_with_copies = matches!(purpose, Purpose::Own(_));
+        let retries_with_copies = matches!(purpose, Usage::Own(_));
         let capabilities = Capabilities::new()
             .with_retries_overtake(!retries_with_copies)
             .with_wait_queues(retries_with_copies);
         let usual = SourceFacts::new("rabbitmq", capabilities);
         let usual =
-            SourceFacts { is_subscriber: matches!(purpose, Purpose::Own(Exclusive::Subscriber)), ..usual };
+            SourceFacts { is_subscriber: matches!(purpose, Usage::Own(Exclusive::Subscriber)), ..usual };
         // Each pause or stop would delay all prefetched messages.
         let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
         SourceFacts {
@@ -370,7 +370,7 @@ impl Driver for Amqp10Driver {
             keys: KeyFacts { is_left_to_consumer: self.is_keyed(), ..KeyFacts::default() },
             retry_limits: RetryLimits { retention: checks.queue_ttl(), ..BrokerKind::AMQP10.retry_limits },
             retry_store: if self.retry_marker.is_some() { RetryStore::Marker } else { RetryStore::None },
-            looks: purpose.has_bindings(),
+            needs_checks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
             is_outage_logged: server.dialer.has_just_warned(),
             sorted: self.sorted_queue(),
@@ -378,18 +378,17 @@ impl Driver for Amqp10Driver {
         }
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
+    async fn check(&self, request: Check) -> Result<Findings> {
         let Subscription { server, queue, options, checks, purpose, restorer, .. } = &*self.subscription;
         // Without a link, the queue may be missing or have another owner.
         let has_link = self.receiver.current().is_some();
         let restored = if has_link { restorer.check_bindings(queue) } else { Ok(()) };
         let mut findings = match purpose {
-            Purpose::Consume => checks.look(request, server, View { queue, options }).await?,
+            Usage::Consume => checks.check(request, server, View { queue, options }).await?,
             _ => Findings::default(),
         };
         // A claim loses its bindings with its link.
-        findings.is_provisional |=
-            !has_link && (*purpose != Purpose::Consume || restorer.is_restoring(queue));
+        findings.is_provisional |= !has_link && (*purpose != Usage::Consume || restorer.is_restoring(queue));
         restored.map(|()| findings)
     }
 
@@ -406,7 +405,7 @@ impl Driver for Amqp10Driver {
         match receiver.slot.with(|link| Ok((link.fetch(max, bytes), link.is_silent())))? {
             (messages, true) if messages.is_empty() => Err(unanswered("receive", self.queue_name())),
             // The retry of an exclusive queue is a copy, which does not expire.
-            (messages, _) if matches!(self.subscription.purpose, Purpose::Own(_)) => Ok(messages),
+            (messages, _) if matches!(self.subscription.purpose, Usage::Own(_)) => Ok(messages),
             (messages, _) => {
                 let (queue_ttl, now) = (self.subscription.checks.queue_ttl(), SystemClock.wall());
                 let add_retention = |(message, token)| (retention::add(message, queue_ttl, now), token);
@@ -511,7 +510,7 @@ impl Driver for Amqp10Driver {
             let _ = self.replace_spent(receiver).await;
         }
         drop(self.subscription.registration.lock().take());
-        if self.subscription.purpose == Purpose::Own(Exclusive::Claim) {
+        if self.subscription.purpose == Usage::Own(Exclusive::Claim) {
             self.subscription.restorer.release(self.queue_name());
         }
         let link = receiver.as_ref().and_then(|receiver| receiver.slot.lock().take());

@@ -18,7 +18,7 @@ use super::exclusive::Exclusive;
 use super::link::Link;
 use super::options::ANSWER_LIMIT;
 use super::request::{Request, Response};
-use super::subscription::{Purpose, Subscription};
+use super::subscription::{Subscription, Usage};
 use super::wait_queues::Home;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::delay::WayBuilder;
@@ -64,7 +64,7 @@ impl Receiver {
         let Subscription { server, queue, purpose, restorer, closing, .. } = &*subscription;
         let (link, host, description) = subscription.link().await?;
         let heartbeat = link.heartbeat().min(ANSWER_LIMIT); // it also shows if the queue answers
-        let watch = (*purpose != Purpose::Browse).then(|| server.dialer.connected("consume", &host));
+        let watch = (*purpose != Usage::Browse).then(|| server.dialer.connected("consume", &host));
         let slot = Arc::new(Slot {
             link: Mutex::new(Some(link)),
             queued: Notify::new(),
@@ -72,7 +72,7 @@ impl Receiver {
             closing: closing.clone(),
             runtime: Handle::current(),
         });
-        if *purpose == Purpose::Own(Exclusive::Claim) {
+        if *purpose == Usage::Own(Exclusive::Claim) {
             subscription.claims.add(queue, &slot);
             if subscription.has_claimed.swap(true, Ordering::Relaxed) {
                 restorer.note_reclaimed(queue);
@@ -85,7 +85,7 @@ impl Receiver {
         let description = description.map(OnceLock::from).unwrap_or_default();
         let receiver = Self { slot, description, _task: AbortOnDropHandle::new(task) };
         // Other processes can delay a message for it as soon as `claim` has returned.
-        if *purpose == Purpose::Own(Exclusive::Claim) {
+        if *purpose == Usage::Own(Exclusive::Claim) {
             Box::pin(rebind(&receiver.slot, &subscription)).await;
         }
         if purpose.has_bindings()
@@ -204,10 +204,10 @@ async fn run_in_background(
     heartbeat: Duration,
 ) {
     // An exclusive queue is on the node of its connection.
-    let can_move = !matches!(subscription.purpose, Purpose::Own(_));
+    let can_move = !matches!(subscription.purpose, Usage::Own(_));
     let rebind_shared_queue = async {
         let Subscription { purpose, queue, options, .. } = &*subscription;
-        let is_shared = *purpose == Purpose::Consume && options.dead_letters_of(queue) != *queue;
+        let is_shared = *purpose == Usage::Consume && options.dead_letters_of(queue) != *queue;
         while is_shared && !Box::pin(rebind(&slot, &subscription)).await {
             SystemClock.sleep(REBIND_PAUSE).await;
         }
@@ -223,7 +223,7 @@ async fn run_in_background(
 /// Lets waiting messages reach a queue that may have been replaced. Returns false after a transient error.
 async fn rebind(slot: &Arc<Slot>, subscription: &Subscription) -> bool {
     let Subscription { server, queue, purpose, .. } = subscription;
-    let owner = (*purpose == Purpose::Own(Exclusive::Claim)).then(|| Arc::clone(slot));
+    let owner = (*purpose == Usage::Own(Exclusive::Claim)).then(|| Arc::clone(slot));
     let bound = match owner {
         Some(_) => WayBuilder::claim(queue, Home { server, queue, owner }.commands()).await,
         None => WayBuilder::rebind(queue, Home { server, queue, owner }.commands()).await,

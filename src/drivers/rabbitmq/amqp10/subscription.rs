@@ -23,7 +23,7 @@ use crate::network::url::Address;
 use crate::source::{Prefetch, SourceOptions};
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Purpose {
+pub(super) enum Usage {
     Consume,
     /// The connection lasts for one call, and reports no events.
     Browse,
@@ -31,7 +31,7 @@ pub(super) enum Purpose {
     Own(Exclusive),
 }
 
-impl Purpose {
+impl Usage {
     /// Returns true if the source depends on the calls of `bind` for its queue.
     pub(super) fn has_bindings(self) -> bool {
         matches!(self, Self::Consume | Self::Own(Exclusive::Claim))
@@ -44,7 +44,7 @@ pub(super) struct Subscription {
     /// For a subscriber, the name of the topic.
     pub(super) queue: String,
     pub(super) options: SourceOptions,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: Usage,
     pub(super) checks: Checks,
     /// The latest limits of the source, which the next link follows.
     pub(super) limits: Mutex<Prefetch>,
@@ -102,14 +102,14 @@ impl Subscription {
     /// Opens a link, and describes its queue if the purpose needs that and the broker allows it.
     pub(super) async fn link(&self) -> Result<(Link, Address, Option<Description>)> {
         match self.purpose {
-            Purpose::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
-            Purpose::Own(exclusive) => {
+            Usage::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
+            Usage::Own(exclusive) => {
                 // This future is large.
                 let (link, host, description) =
                     Box::pin(self.occupy(exclusive)).await.map_err(|error| self.name_queue(error))?;
                 Ok((link, host, Some(description)))
             }
-            Purpose::Consume => self.restore_and_consume().await,
+            Usage::Consume => self.restore_and_consume().await,
         }
     }
 

@@ -41,7 +41,7 @@ use crate::drivers::rabbitmq::connect::errors::is_outage;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
 use crate::drivers::rabbitmq::rules::{retry_marker, unanswered};
-use crate::engine::{Action, Credit, Driver, EditMarker, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
@@ -244,7 +244,7 @@ impl Driver for RabbitDriver {
             // Each stop would delay all prefetched messages.
             prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
-            looks: !is_subscriber,
+            needs_checks: !is_subscriber,
             lost_connections: self.client.consuming.lost_connections(),
             is_outage_logged: self.client.consuming.has_just_warned(),
             sorted: self.sorted_queue(&setup.profile),
@@ -252,7 +252,7 @@ impl Driver for RabbitDriver {
         }
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
+    async fn check(&self, request: Check) -> Result<Findings> {
         self.check(request).await
     }
 

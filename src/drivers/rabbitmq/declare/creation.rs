@@ -2,7 +2,7 @@
 
 use super::declarer::Session;
 use super::difference::{Difference, is_conflict};
-use crate::broker::Binding;
+use crate::broker::backend::Binding;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
 use crate::codec::queue::dead_letter_queue;

@@ -4,7 +4,7 @@ use futures::future::{join_all, try_join_all};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions};
 
-use crate::broker::Key;
+use crate::broker::backend::StorageKey;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::message::received;
@@ -17,11 +17,15 @@ const OPERATION: &str = "run messages now";
 const PAGE: usize = 50;
 
 /// Takes one message for each key, from the wait queue that it names. Returns the number of moved messages.
-pub(in crate::drivers::rabbitmq) async fn run_now(client: &Client, queue: &str, keys: &[Key]) -> Result<u64> {
+pub(in crate::drivers::rabbitmq) async fn run_now(
+    client: &Client,
+    queue: &str,
+    keys: &[StorageKey],
+) -> Result<u64> {
     let channel = client.consuming.channel().await?;
     let mut moved = 0;
-    for page in keys.chunk_by(Key::eq).flat_map(|keys| keys.chunks(PAGE)) {
-        let requests = page.iter().filter_map(Key::text).map(|name| {
+    for page in keys.chunk_by(StorageKey::eq).flat_map(|keys| keys.chunks(PAGE)) {
+        let requests = page.iter().filter_map(StorageKey::text).map(|name| {
             let name = String::from_utf8_lossy(name).into_owned();
             channel.answer(OPERATION, channel.basic_get(name.into(), BasicGetOptions::default()))
         });

@@ -10,7 +10,7 @@ use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
 
 use super::checks::inspect;
 use super::profile::{Kind, is_requeued_as_copy};
-use crate::broker::Visitor;
+use crate::broker::backend::Visitor;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::{Client, count, count_until};

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use crate::broker::{Presence, QueueStats, Survey};
+use crate::broker::QueueStats;
+use crate::broker::backend::{Presence, Survey};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 

@@ -2,10 +2,11 @@
 //!
 //! AMQP shows the arguments of a queue, but never its policies.
 
+use crate::broker::backend::Purpose;
 use crate::broker::topology::QueueSpec;
 use crate::broker::topology::standard::{DELIVERY_LIMIT, plain_queue, standard_queue};
 use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, with_single_consumer};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::source::Destination;
 
@@ -152,6 +153,16 @@ pub(crate) fn spent_letter_not_copied(queue: &str) -> Error {
         .with_message(text)
         .with_context("queue", queue)
         .with_transient(false)
+}
+
+/// Returns the purpose of a queue from the result of [`find_limits`](crate::engine::Tools::find_limits), which refuses a stream.
+pub(crate) fn purpose_of(limits: Result<Vec<&'static str>>) -> Result<Purpose> {
+    match limits {
+        Ok(limits) if limits.contains(&"x-message-ttl") => Ok(Purpose::Timer),
+        Ok(_) => Ok(Purpose::Work),
+        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(Purpose::Log),
+        Err(error) => Err(error),
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use redis::cmd;
 
 use super::queue::{Part, Queue};
 use super::scripts;
-use crate::broker::{Presence, Remark, Retries, Survey, Totals};
+use crate::broker::backend::{Presence, Remark, Retries, Survey, Totals};
 use crate::drivers::redis::client::errors::optional;
 use crate::drivers::shared::memo::Memo;
 use crate::error::Result;

@@ -12,10 +12,11 @@ use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
 use super::{LOG, browse, publisher, scripts};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Change, Key, ListedQueue, Publish, PublishOnce, Published, QueueStats,
-    RegisterSchedule, Registration, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, StorageKey, Survey,
+    Tools, View, Visitor,
 };
+use crate::broker::{Broker, ListedQueue, Published, QueueStats};
 use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::listener::Listener;
@@ -203,28 +204,6 @@ impl Backend for BullBackend {
         })
     }
 
-    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move {
-            activity::survey(
-                &self.find("stats", queue, options).await?,
-                &self.clients,
-                self.profile.in_cluster,
-            )
-            .await
-        })
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            browse::change(&self.find("change messages", queue, options).await?, change, keys).await
-        })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.connection.ping())
     }
@@ -243,14 +222,42 @@ impl Backend for BullBackend {
         Box::pin(browse::list(&self.connection, &self.options.prefix, self.profile.in_cluster))
     }
 
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.connection.close() })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for BullBackend {
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move {
+            activity::survey(
+                &self.find("stats", queue, options).await?,
+                &self.clients,
+                self.profile.in_cluster,
+            )
+            .await
+        }))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            browse::change(&self.find("change messages", queue, options).await?, change, keys).await
+        })
+    }
+
     fn age_of_oldest<'a>(
         &'a self,
         View { queue, options }: View<'a>,
     ) -> BoxFuture<'a, Result<Option<Duration>>> {
         Box::pin(async move { browse::age_of_oldest(&self.find("stats", queue, options).await?).await })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.connection.close() })
     }
 }

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
 use super::scripts;
-use crate::broker::{self, Change, Key, ListedQueue, Visitor};
+use crate::broker::ListedQueue;
+use crate::broker::backend;
+use crate::broker::backend::{Change, StorageKey, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::redis::client::connection::Connection;
 use crate::error::Result;
@@ -42,8 +44,8 @@ pub(super) async fn age_of_oldest(queue: &Queue) -> Result<Option<Duration>> {
 }
 
 pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result<()> {
-    let is_delayed = visitor.part() == broker::Part::Delayed;
-    let is_in_flight = visitor.part() == broker::Part::InFlight;
+    let is_delayed = visitor.part() == backend::Part::Delayed;
+    let is_in_flight = visitor.part() == backend::Part::InFlight;
     if queue.part == Part::All {
         let mut list = queue.script(if is_in_flight { &scripts::ACTIVE } else { &scripts::LIST });
         list.arg(visitor.left().clamp(1, u32::MAX as usize)).arg(is_delayed);
@@ -72,9 +74,9 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
         for ((job, failure), (_, due)) in jobs.into_iter().zip(page) {
             if queue.part == Part::Failed {
                 visitor.visit(job.into_letter(&failure, queue, "".into()).0);
-            } else if job.exists() && visitor.part() == broker::Part::InFlight {
+            } else if job.exists() && visitor.part() == backend::Part::InFlight {
                 let since = due.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
-                visitor.visit_at(job.into_message(queue, "".into()).0, Key::InFlight(since));
+                visitor.visit_at(job.into_message(queue, "".into()).0, StorageKey::InFlight(since));
             } else if job.exists() {
                 let (key, (message, _)) = (key(&job, *due), job.into_message(queue, "".into()));
                 // A promoted job keeps the delay in its options, and has no record of its promotion.
@@ -91,26 +93,28 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
     Ok(())
 }
 
-fn key(job: &Stored, due: Option<u64>) -> Key {
+fn key(job: &Stored, due: Option<u64>) -> StorageKey {
     match (&job.scheduler, due) {
-        (_, Some(0)) => Key::Fixed(
+        (_, Some(0)) => StorageKey::Fixed(
             "a flow parent cannot be changed while it waits for its children; finish or delete the children first",
         ),
         // Taking that job plans the next one, so its deletion would end the schedule.
-        (Some(_), _) if job.is_first_attempt() => Key::Fixed(
+        (Some(_), _) if job.is_first_attempt() => StorageKey::Fixed(
             "windlass does not change the next job of a job scheduler; edit or remove the scheduler in BullMQ",
         ),
         // A later job can have the same custom id.
-        _ => Key::Text([format!("{} ", job.added_at.unwrap_or(0)).as_bytes(), &job.id].concat().into()),
+        _ => {
+            StorageKey::Text([format!("{} ", job.added_at.unwrap_or(0)).as_bytes(), &job.id].concat().into())
+        }
     }
 }
 
-pub(super) async fn change(queue: &Queue, change: Change, keys: &[Key]) -> Result<u64> {
+pub(super) async fn change(queue: &Queue, change: Change, keys: &[StorageKey]) -> Result<u64> {
     let mut changed = 0;
     for page in keys.chunks(PAGE) {
         let mut script = queue.script(&scripts::CHANGE);
         script.arg(change == Change::RunNow);
-        page.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
+        page.iter().filter_map(StorageKey::text).for_each(|key| _ = script.arg(key));
         changed += queue.ask::<u64>("change messages", &script).await?;
     }
     Ok(changed)

@@ -10,17 +10,17 @@ use super::scripts;
 use crate::codec::queue::missing;
 use crate::drivers::redis::client::errors::Reply;
 use crate::drivers::redis::client::startup::RiskWatch;
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The id, the pattern, the time zone, the interval and the number of runs.
 type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
 
 /// Runs the checks that apply to this part of the queue. Returns an error if its source cannot work.
-pub(super) async fn look(
+pub(super) async fn check(
     queue: &Queue,
     risks: &RiskWatch,
-    Look { operation, is_first }: Look,
+    Check { operation, is_first }: Check,
 ) -> Result<Findings> {
     let mut findings = Findings::default();
     match queue.run::<Option<Vec<_>>>(operation, &queue.script(&scripts::PROBE)).await? {
@@ -48,7 +48,7 @@ pub(super) async fn look(
             ),
         );
     }
-    let looked = risks.look(operation, &queue.connection, &queue.meta, &mut findings).await;
+    let looked = risks.check(operation, &queue.connection, &queue.meta, &mut findings).await;
     looked.map_err(|error| queue.explain(error))?;
     Ok(findings)
 }

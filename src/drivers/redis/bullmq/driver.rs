@@ -22,7 +22,7 @@ use crate::drivers::redis::client::errors::optional;
 use crate::drivers::redis::client::listener::Listener;
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::drivers::redis::client::startup::RiskWatch;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{Action, Check, Driver, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Destination, Nack, Settlement};
@@ -135,8 +135,8 @@ impl Driver for BullDriver {
         SourceFacts { prefetch_time, retry_store: RetryStore::Message, ..usual }
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
-        let findings = checks::look(&self.queue, &self.risks, request).await?;
+    async fn check(&self, request: Check) -> Result<Findings> {
+        let findings = checks::check(&self.queue, &self.risks, request).await?;
         self.is_limited.store(checks::is_limited(&self.queue, request.operation).await?, Ordering::Relaxed);
         Ok(findings)
     }

@@ -20,7 +20,7 @@ use crate::clock::LONGEST_WAIT;
 use crate::drivers::redis::client::listener::Listener;
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::drivers::redis::client::startup::RiskWatch;
-use crate::engine::{Action, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Check, Driver, Fetch, Findings, SourceFacts};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::Destination;
@@ -155,8 +155,8 @@ impl Driver for FailedDriver {
         self.queue.facts()
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
-        checks::look(&self.queue, &self.risks, request).await
+    async fn check(&self, request: Check) -> Result<Findings> {
+        checks::check(&self.queue, &self.risks, request).await
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {

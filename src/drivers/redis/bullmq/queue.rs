@@ -118,7 +118,7 @@ impl Queue {
         SourceFacts {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
-            looks: true,
+            needs_checks: true,
             lost_connections: self.connection.lost_connections(),
             ..SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.lease)))
         }

@@ -1,6 +1,6 @@
 //! Joins the Lua scripts from their parts.
 //!
-//! They read and write the keys of BullMQ for a whole batch of jobs at once. The tests in `tests/integration/bullmq/twins.rs`
+//! They read and write the keys of BullMQ for a whole batch of jobs at once. The tests in `tests/integration/drivers/redis/bullmq/twins.rs`
 //! compare their results with those of a worker for Node.
 
 use std::sync::LazyLock;

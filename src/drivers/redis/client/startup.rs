@@ -129,7 +129,7 @@ pub(crate) struct RiskWatch {
 
 impl RiskWatch {
     /// Adds the other risks of the server that has `key`. In a cluster, its settings can differ from those of the first.
-    pub(crate) async fn look(
+    pub(crate) async fn check(
         &self,
         operation: &'static str,
         connection: &Connection,

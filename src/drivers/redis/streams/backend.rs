@@ -16,10 +16,11 @@ use super::publisher::Publisher;
 use super::queue::Queue;
 use super::shared_listener::SharedReads;
 use super::{LOG, browse, retention, scripts};
-use crate::broker::{
-    Backend, Broker, BrokerFacts, Change, Grant, Hold, Key, ListedQueue, Pause, Publish, PublishOnce,
-    Published, QueueStats, RegisterSchedule, Registration, Reservation, Survey, View, Visitor,
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
+    Reservation, StorageKey, Survey, Tools, View, Visitor,
 };
+use crate::broker::{Broker, ListedQueue, Published, QueueStats};
 use crate::clock::SystemClock;
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::errors::is_denial;
@@ -207,13 +208,6 @@ impl Backend for RedisBackend {
         })
     }
 
-    fn redrive_caveats<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
-        Box::pin(async move { Ok(self.find(queue, options).await?.is_exclusive().await?.then(Vec::new)) })
-    }
-
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { self.own(queue).create().await })
     }
@@ -228,10 +222,6 @@ impl Backend for RedisBackend {
 
     fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { self.own(queue).convert(max_per_key).await })
-    }
-
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move { self.own(queue).max_per_key().await })
     }
 
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
@@ -250,28 +240,6 @@ impl Backend for RedisBackend {
         Box::pin(async move { Ok(self.find(queue, options).await?.count().await?.stats) })
     }
 
-    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<Survey>> {
-        Box::pin(async move { self.find(queue, options).await?.survey().await })
-    }
-
-    fn change<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-        change: Change,
-        keys: &'a [Key],
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move { self.find(queue, options).await?.change(change, keys).await })
-    }
-
-    fn hold<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-        step: Hold,
-        key: &'a Key,
-    ) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(async move { self.find(queue, options).await?.hold(step, key).await })
-    }
-
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.connection.ping())
     }
@@ -286,19 +254,6 @@ impl Backend for RedisBackend {
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         Box::pin(browse::list(&self.connection, self.profile.in_cluster))
-    }
-
-    fn age_of_oldest<'a>(
-        &'a self,
-        View { queue, options }: View<'a>,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move { self.find(queue, options).await?.age_of_oldest().await })
-    }
-
-    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move {
-            Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
-        })
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
@@ -320,6 +275,58 @@ impl Backend for RedisBackend {
             self.limits.connection.close();
             self.reads.commands.close();
             self.connection.close()
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+impl Tools for RedisBackend {
+    fn redrive_caveats<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Vec<&'static str>>>> {
+        Box::pin(async move { Ok(self.find(queue, options).await?.is_exclusive().await?.then(Vec::new)) })
+    }
+
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        Box::pin(async move { self.own(queue).max_per_key().await })
+    }
+
+    fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
+        Some(Box::pin(async move { self.find(queue, options).await?.survey().await }))
+    }
+
+    fn change<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move { self.find(queue, options).await?.change(change, keys).await })
+    }
+
+    fn hold<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+        step: Hold,
+        key: &'a StorageKey,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { self.find(queue, options).await?.hold(step, key).await })
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        View { queue, options }: View<'a>,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move { self.find(queue, options).await?.age_of_oldest().await })
+    }
+
+    fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
         })
     }
 }

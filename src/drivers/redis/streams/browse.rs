@@ -15,10 +15,10 @@ use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
-use crate::broker::{
-    Change, Hold, Key, ListedQueue, Part, Presence, Purpose, QueueStats, Remark, Retries, Survey, Totals,
-    Visitor,
+use crate::broker::backend::{
+    Change, Hold, Part, Presence, Purpose, Remark, Retries, StorageKey, Survey, Totals, Visitor,
 };
+use crate::broker::{ListedQueue, QueueStats};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::errors::{is_denial, optional};
 use crate::error::{ErrorKind, Result};
@@ -33,7 +33,7 @@ const MAX_PAGES: usize = 1_000;
 /// The limit for the messages of a scan whose lease is over. A killed redrive leaves fewer.
 const MAX_RETURNING: usize = 20_000;
 
-const SHARED: Key = Key::Fixed(
+const SHARED: StorageKey = StorageKey::Fixed(
     "windlass does not change a stream that has other consumer groups or was created by another application; \
      to skip entries instead, use `XGROUP SETID`",
 );
@@ -199,7 +199,7 @@ impl Queue {
         &self,
         stream: &str,
         mut last: String,
-        key: impl Fn(&str) -> Key,
+        key: impl Fn(&str) -> StorageKey,
         visitor: &mut Visitor<'_>,
     ) -> Result<()> {
         while let wanted @ 1.. = visitor.wanted() {
@@ -219,7 +219,7 @@ impl Queue {
     async fn scan_delayed(
         &self,
         place: char,
-        key: impl Fn(&str) -> Key,
+        key: impl Fn(&str) -> StorageKey,
         visitor: &mut Visitor<'_>,
     ) -> Result<()> {
         let (mut start, mut skip) = (Some("-inf".to_owned()), 0_u64);
@@ -237,17 +237,17 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) async fn change(&self, change: Change, keys: &[Key]) -> Result<u64> {
+    pub(super) async fn change(&self, change: Change, keys: &[StorageKey]) -> Result<u64> {
         let mut script = self.script(&scripts::CHANGE);
         script.arg(change == Change::RunNow);
         keys.iter()
             .filter(|key| ticket_of(key).is_none())
-            .filter_map(Key::text)
+            .filter_map(StorageKey::text)
             .for_each(|key| _ = script.arg(key));
         Ok(self.run::<u64>("change messages", &script).await? + self.change_tickets(change, keys).await?)
     }
 
-    pub(super) async fn hold(&self, step: Hold, key: &Key) -> Result<bool> {
+    pub(super) async fn hold(&self, step: Hold, key: &StorageKey) -> Result<bool> {
         if step == Hold::Delete {
             self.change(Change::Delete, std::slice::from_ref(key)).await?;
         }

@@ -9,7 +9,7 @@ use super::queue::Queue;
 use super::scripts;
 use crate::drivers::redis::client::errors::{Reply, is_denial};
 use crate::drivers::redis::client::startup::RiskWatch;
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The access rules without which the only group of an own queue can still receive and ack.
@@ -39,9 +39,9 @@ impl Checks {
     }
 
     /// Checks the permissions, joins the group, and reads the settings. `chosen` is the dead-letter queue of the options.
-    pub(super) async fn look(
+    pub(super) async fn check(
         &self,
-        Look { operation, is_first }: Look,
+        Check { operation, is_first }: Check,
         queue: &Queue,
         chosen: Option<&Queue>,
         group: &Group,
@@ -89,7 +89,7 @@ impl Checks {
                  timestamp in the future; reset that ID with `XGROUP SETID`";
             findings.block("position", text);
         }
-        let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;
+        let risks = self.risks.check(operation, &queue.connection, &queue.stream.key, &mut findings).await;
         risks.map_err(|error| queue.explain(error))?;
         Ok(findings)
     }

@@ -19,7 +19,7 @@ use crate::drivers::redis::client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis::client::listener::SAFETY_INTERVAL;
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::drivers::shared::retention::trimmer::Trimmer;
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, RetryStore, SourceFacts};
+use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
@@ -236,7 +236,7 @@ impl Driver for RedisDriver {
         SourceFacts {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
-            looks: true,
+            needs_checks: true,
             retry_store: RetryStore::Message,
             keys: self.receiver.keys.get(),
             lost_connections: self.queue.connection.lost_connections(),
@@ -277,9 +277,9 @@ impl Driver for RedisDriver {
         Ok(results)
     }
 
-    async fn look(&self, request: Look) -> Result<Findings> {
+    async fn check(&self, request: Check) -> Result<Findings> {
         let findings =
-            self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.receiver.group).await?;
+            self.checks.check(request, &self.queue, self.chosen.as_ref(), &self.receiver.group).await?;
         self.trimmer.wake();
         Ok(findings)
     }

@@ -6,7 +6,7 @@ use redis::cmd;
 
 use super::names::Stream;
 use super::scripts;
-use crate::broker::{Grant, Pause, Reservation};
+use crate::broker::backend::{Grant, Pause, Reservation};
 use crate::drivers::redis::client::connection::Connection;
 use crate::error::Result;
 

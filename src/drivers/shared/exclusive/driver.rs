@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::heartbeat::{CALL_LIMIT, Term};
 use super::{LOG, Owner, Registry};
-use crate::engine::{Action, Credit, Driver, Fetch, Findings, Look, SourceFacts};
+use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
 use crate::source::{Destination, Settlement};
@@ -132,12 +132,12 @@ impl<R: Registry, D: Driver> Driver for ExclusiveDriver<R, D> {
         closed.and(heartbeat.release().await)
     }
 
-    async fn look(&self, look: Look) -> Result<Findings> {
+    async fn check(&self, check: Check) -> Result<Findings> {
         // The queue of another owner is not ours to inspect. Each fetch reports the loss.
-        if !look.is_first && self.owner.heartbeat.held().is_none() {
+        if !check.is_first && self.owner.heartbeat.held().is_none() {
             return Ok(Findings::default());
         }
-        self.inner.look(look).await
+        self.inner.check(check).await
     }
 
     fn note_settlement(&self, (token, _): &Self::Token, attempt: u32, settlement: &Settlement) {

@@ -1,7 +1,7 @@
 //! The ways in which brokers provide keyed queues, and the advice where they do not.
 
 use super::sqs;
-use crate::broker::refusals::{cannot_convert, cannot_key};
+use crate::broker::backend::refusals::{cannot_convert, cannot_key};
 use crate::error::{Error, ErrorKind, Result};
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The things that each kind of broker lets an operator do with waiting messages.
 
-use crate::broker::{Emptying, LiveFacts, RetryPlace};
+use crate::broker::backend::{Emptying, LiveFacts, RetryPlace};
 
 pub(super) const TABLES: LiveFacts = LiveFacts { has_dead_letters_in_place: true, ..LiveFacts::ALL };
 
@@ -31,6 +31,7 @@ pub(super) const RABBITMQ: LiveFacts = LiveFacts {
     lists_in_flight: false,
     has_partial_stats: true,
     sorts_by_priority: true,
+    has_dead_letter_exchanges: true,
     retries: RetryPlace::WaitQueues,
     ..LiveFacts::ALL
 };

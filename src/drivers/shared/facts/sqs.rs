@@ -110,3 +110,9 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
         Error::new(ErrorKind::Invalid, "publish").with_message(refused.message().unwrap_or(fix))
     })
 }
+
+/// Returns the bytes of a compressed body in Base64, with the attributes that mark it and store its content encoding.
+pub(super) fn stored_size(bytes: usize) -> usize {
+    const ATTRIBUTES: usize = 128;
+    bytes.div_ceil(3) * 4 + ATTRIBUTES
+}

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::broker::{RegisterSchedule, Registration};
+use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::error::{Error, ErrorKind, Result};
 
 /// In seconds. The stored numbers depend on it.

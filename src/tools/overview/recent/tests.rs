@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::Recent;
-use crate::broker::Step;
+use crate::broker::backend::Step;
 
 /// Returns 40 steps. `read` gets the age of each, and returns its acks and its publishes to wait queues.
 fn steps(read: impl Fn(u64) -> (u64, u64)) -> Vec<Step> {

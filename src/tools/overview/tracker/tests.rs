@@ -1,9 +1,9 @@
-//! The counters that only some brokers have. `tests/integration/operations/situations.rs` has the whole table.
+//! The counters that only some brokers have. `tests/integration/tools/situations.rs` has the whole table.
 
 use std::time::Duration;
 
 use super::{Recent, Sample, Signs, Tracker};
-use crate::broker::{ReportedFlow, Retries, Totals};
+use crate::broker::backend::{ReportedFlow, Retries, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::tools::overview::Count::Exact;
 use crate::tools::overview::Counts;

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::Policies;
-use crate::broker::Threatened;
+use crate::broker::backend::Threatened;
 
 fn policy(name: &str, pattern: &str, priority: i64, definition: Value) -> Value {
     json!({ "name": name, "pattern": pattern, "priority": priority, "apply-to": "all", "definition": definition })

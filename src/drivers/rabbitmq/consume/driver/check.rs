@@ -19,7 +19,7 @@ use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_again};
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, missing_target_warning};
-use crate::engine::{Findings, Look};
+use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Result};
 
 /// The time limit for an inspection. The engine starts another fetch after 10 s.
@@ -43,7 +43,7 @@ impl Setup {
 }
 
 impl RabbitDriver {
-    pub(super) async fn check(&self, Look { operation, is_first }: Look) -> Result<Findings> {
+    pub(super) async fn check(&self, Check { operation, is_first }: Check) -> Result<Findings> {
         let mut findings = Findings::default();
         // Without a channel, each fetch inspects the queue, and reports the errors.
         if !is_first && matches!(self.access, Access::Shared) && self.lock().open().is_some() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::explain;
-use crate::broker::{Change, Key, KeyCounts, Part, RetryingKey, Survey, Visitor};
+use crate::broker::backend::{Change, KeyCounts, Part, RetryingKey, StorageKey, Survey, Visitor};
 use crate::drivers::redis::client::errors::optional;
 use crate::drivers::redis::streams::message::{self, Fields};
 use crate::drivers::redis::streams::queue::Queue;
@@ -22,7 +22,7 @@ type Counted = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
 /// The ticket, the end of the delay, the id and the fields of a message.
 type Listed = (Bytes, Option<u64>, String, Fields);
 
-pub(in crate::drivers::redis::streams) fn ticket_of(key: &Key) -> Option<&[u8]> {
+pub(in crate::drivers::redis::streams) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
     key.text()?.strip_prefix(TICKET)
 }
 
@@ -68,7 +68,7 @@ impl Queue {
                 for (ticket, due, id, fields) in page {
                     let message = message::read(&id, fields, &self.body, &self.name);
                     let message = if due.is_some() { message.with_ready_at_millis(due) } else { message };
-                    visitor.visit_at(message, Key::Text([TICKET, &ticket].concat().into()));
+                    visitor.visit_at(message, StorageKey::Text([TICKET, &ticket].concat().into()));
                 }
             }
         }
@@ -78,7 +78,7 @@ impl Queue {
     pub(in crate::drivers::redis::streams) async fn change_tickets(
         &self,
         change: Change,
-        keys: &[Key],
+        keys: &[StorageKey],
     ) -> Result<u64> {
         let tickets = Vec::from_iter(keys.iter().filter_map(ticket_of));
         if tickets.is_empty() {

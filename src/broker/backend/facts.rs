@@ -3,18 +3,22 @@
 use std::time::Duration;
 
 use super::refusals::cannot_prioritize;
-use super::{FindCaveats, LiveFacts};
+use super::tools::LiveFacts;
+use crate::broker::Copying;
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, cannot_expire, refuse_expiration};
 use crate::source::{Body, DeadLetter, SourceOptions};
 
 /// Takes an operation and a text, and returns an error if the broker cannot use the text.
-pub(crate) type CheckText = fn(&'static str, &str) -> Result<()>;
+pub type CheckText = fn(&'static str, &str) -> Result<()>;
+
+/// Returns the caveats of a command for a queue. Each names the difference and its cause, like the text of an error.
+pub type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
 
 /// The facts about a broker, as [`Backend::facts`](super::Backend::facts) returns them.
 ///
-/// [`Broker`](super::Broker) refuses each request that they rule out. So a backend never gets a delay, a priority, an
+/// [`Broker`](crate::broker::Broker) refuses each request that they rule out. So a backend never gets a delay, a priority, an
 /// expiration or an option that it has not declared here. Start with [`new`](Self::new), and set the fields that differ:
 ///
 /// ```
@@ -47,30 +51,36 @@ pub struct BrokerFacts {
     /// Returns true if the backend obeys this [`SourceOptions::body`]. Default: only for [`Body::Standard`].
     pub has_body: fn(&Body) -> bool,
     /// Returns true if the queue with this name promises an order that concurrent publishes would lose.
-    /// [`publish_all`](super::Broker::publish_all) and a redrive then await each publish. Default: false for all queues.
+    /// [`publish_all`](crate::broker::Broker::publish_all) and a redrive then await each publish. Default: false for all queues.
     pub needs_serial_publishing: fn(&str) -> bool,
-    /// The number of messages that [`publish_all`](super::Broker::publish_all) publishes at once to any other queue.
+    /// The number of messages that [`publish_all`](crate::broker::Broker::publish_all) publishes at once to any other queue.
     /// Default: 4,096.
     pub max_unconfirmed: usize,
     /// True if `publish` keeps the order of concurrent calls until one fails. Only a redrive then needs serial publishing.
-    pub(crate) orders_publishes: bool,
+    pub orders_publishes: bool,
     /// The size from which a message keeps its order only if no other one is unconfirmed.
-    pub(crate) serial_size: Option<usize>,
+    pub serial_size: Option<usize>,
+    /// True if a message has a property for its priority, so that a copy needs no header for it.
+    pub has_priority_property: bool,
+    /// Returns the bytes that the broker needs for a compressed body of this size, which decide whether compression pays.
+    /// Default: that size.
+    pub stored_size: fn(usize) -> usize,
     /// True if dead letters can go to another broker.
-    pub(crate) has_dead_letter_brokers: bool,
+    pub has_dead_letter_brokers: bool,
     /// True if the backend has `request`, and takes `reply_to` as the name of a queue.
-    pub(crate) has_requests: bool,
-    pub(crate) has_consumer_tags: bool,
+    pub has_requests: bool,
+    /// True if the backend obeys [`SourceOptions::consumer_tag`].
+    pub has_consumer_tags: bool,
     /// Refuses a name that no queue can have.
-    pub(crate) check_name: CheckText,
+    pub check_name: CheckText,
     /// Refuses a delay for a queue.
-    pub(crate) check_delay: fn(&str, Duration) -> Result<()>,
+    pub check_delay: fn(&str, Duration) -> Result<()>,
     /// Refuses `publish_once` for a queue, or this window of a key.
-    pub(crate) check_window: fn(&str, Duration) -> Result<()>,
+    pub check_window: fn(&str, Duration) -> Result<()>,
     /// Refuses a message that is too large in any stored form. A driver also checks the exact size.
-    pub(crate) check_size: fn(&Message) -> Result<()>,
-    /// See [`Broker::caveats`](crate::Broker::caveats).
-    pub(crate) caveats: FindCaveats,
+    pub check_size: fn(&Message) -> Result<()>,
+    /// Returns what a copy cannot keep, for [`Broker::caveats`](crate::Broker::caveats). Default: nothing.
+    pub caveats: FindCaveats,
 }
 
 impl BrokerFacts {
@@ -90,6 +100,8 @@ impl BrokerFacts {
             max_unconfirmed: 4_096,
             orders_publishes: false,
             serial_size: None,
+            has_priority_property: false,
+            stored_size: |bytes| bytes,
             has_dead_letter_brokers: false,
             has_requests: false,
             has_consumer_tags: false,
@@ -102,7 +114,12 @@ impl BrokerFacts {
     }
 
     /// Checks the size and the properties of a message. The error names its destination, which is a `kind` such as `queue`.
-    pub(super) fn check_message(&self, message: &Message, kind: &'static str, name: &str) -> Result<()> {
+    pub(in crate::broker) fn check_message(
+        &self,
+        message: &Message,
+        kind: &'static str,
+        name: &str,
+    ) -> Result<()> {
         (self.check_size)(message)
             .and_then(|()| self.check_priority(message))
             .and_then(|()| self.check_expiration(message))
@@ -110,7 +127,12 @@ impl BrokerFacts {
     }
 
     /// Checks a message and its delay. In a wait queue, an expiration would end the delay early, and then be removed.
-    pub(super) fn check_delayed(&self, message: &Message, queue: &str, delay: Duration) -> Result<()> {
+    pub(in crate::broker) fn check_delayed(
+        &self,
+        message: &Message,
+        queue: &str,
+        delay: Duration,
+    ) -> Result<()> {
         const OPERATION: &str = "publish after a delay";
         if !self.has_delays {
             let fix =
@@ -137,7 +159,7 @@ impl BrokerFacts {
     }
 
     /// Refuses an expiration that the broker would ignore or reject.
-    pub(super) fn check_expiration(&self, message: &Message) -> Result<()> {
+    pub(in crate::broker) fn check_expiration(&self, message: &Message) -> Result<()> {
         let Some(expiration) = message.expiration() else { return Ok(()) };
         let max = self.max_expiration.ok_or_else(cannot_expire)?;
         if expiration <= max {
@@ -150,7 +172,7 @@ impl BrokerFacts {
     }
 
     /// Returns `Unsupported` for an option of a source that the broker does not have.
-    pub(super) fn check_options(&self, queue: &str, options: &SourceOptions) -> Result<()> {
+    pub(in crate::broker) fn check_options(&self, queue: &str, options: &SourceOptions) -> Result<()> {
         let SourceOptions {
             dead_letter_queue: chosen,
             dead_letter_broker,

@@ -1,8 +1,10 @@
 //! The errors for operations that a broker lacks. The memory broker returns the same ones when it imitates that broker.
 
+use futures::future::{BoxFuture, ready};
+
 use super::Reservation;
-use super::topology::DECLARE;
-use crate::error::{Error, ErrorKind, Fix};
+use crate::broker::topology::DECLARE;
+use crate::error::{Error, ErrorKind, Fix, Result};
 
 fn refusal(operation: &'static str, fix: &'static str) -> Error {
     Error::new(ErrorKind::Unsupported, operation).with_message(fix)
@@ -70,4 +72,9 @@ pub(crate) fn cannot_limit() -> Error {
     let fix = "this broker cannot store a shared rate limit; keep your queues here, and store the limit in \
                PostgreSQL, SQLite or Redis";
     refusal(Reservation::OPERATION, fix)
+}
+
+/// Returns the result of a method that a backend lacks.
+pub(super) fn fail<T: Send + 'static>(error: Error) -> BoxFuture<'static, Result<T>> {
+    Box::pin(ready(Err(error)))
 }

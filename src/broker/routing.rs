@@ -2,8 +2,9 @@
 
 use futures::FutureExt;
 
+use super::Broker;
+use super::backend::{Binding, Routed};
 use super::topology::delayed::{DELAYED_EXCHANGE, asks_for_delay};
-use super::{Binding, Broker, Routed};
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};

@@ -3,28 +3,39 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Broker, Count, KeyCounts, QueueStats, Report, Threatened};
-use crate::error::{Error, Result};
-use crate::source::SourceOptions;
+use super::count::Count;
+use super::report::Report;
+use crate::broker::QueueStats;
+use crate::error::Error;
 
-/// The facts that a broker has about a queue at one moment.
-pub(crate) struct Survey {
-    pub(crate) stats: QueueStats,
-    pub(crate) estimates: Estimates,
+/// The facts that a broker has about a queue at one moment, as [`Tools::survey`](super::Tools::survey) returns them.
+///
+/// Start with `Survey::from(stats)`, and set the fields that the broker knows.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Survey {
+    /// The numbers of messages.
+    pub stats: QueueStats,
+    /// Which of those numbers are not exact.
+    pub estimates: Estimates,
     /// True if the messages in flight can be retries that wait.
-    pub(crate) hides_retries: bool,
-    pub(crate) presence: Presence,
-    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
-    pub(crate) oldest_other: Option<Duration>,
+    pub hides_retries: bool,
+    /// Whether the queue has consumers.
+    pub presence: Presence,
+    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Tools::age_of_oldest) leaves out.
+    pub oldest_other: Option<Duration>,
     /// The time since the oldest message that has failed was published.
-    pub(crate) oldest_retry: Option<Duration>,
-    pub(crate) totals: Option<Totals>,
-    pub(crate) purpose: Purpose,
+    pub oldest_retry: Option<Duration>,
+    /// The counters from which the overview derives the throughput.
+    pub totals: Option<Totals>,
+    /// Whether the queue needs a consumer.
+    pub purpose: Purpose,
     /// The reason why the driver would refuse to delete the queue.
-    pub(crate) no_deletion: Option<Error>,
-    pub(crate) remark: Option<Remark>,
+    pub no_deletion: Option<Error>,
+    /// A fact that the counts do not show.
+    pub remark: Option<Remark>,
     /// `None` for a plain queue.
-    pub(crate) keys: Option<KeyCounts>,
+    pub keys: Option<KeyCounts>,
 }
 
 impl From<QueueStats> for Survey {
@@ -80,33 +91,38 @@ impl Survey {
 }
 
 /// Marks the numbers of a [`QueueStats`] that are estimates, or that lag.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Estimates {
-    pub(crate) ready: bool,
-    pub(crate) delayed: bool,
-    pub(crate) in_flight: bool,
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Estimates {
+    /// True if the number of ready messages is not exact.
+    pub ready: bool,
+    /// True if the number of delayed messages is not exact.
+    pub delayed: bool,
+    /// True if the number of messages in flight is not exact.
+    pub in_flight: bool,
 }
 
 impl Estimates {
-    pub(crate) const ALL: Self = Self { ready: true, delayed: true, in_flight: true };
+    /// No number is exact.
+    pub const ALL: Self = Self { ready: true, delayed: true, in_flight: true };
 }
 
 /// The counters of a queue. Only their differences have a meaning, and one that falls has started again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Totals {
+pub struct Totals {
     /// Deliveries that have ended with an ack, a dead letter or a retry.
-    pub(crate) settled: u64,
-    pub(crate) retries: Retries,
+    pub settled: u64,
+    /// The retries among the settlements.
+    pub retries: Retries,
     /// The dead letters among the settlements. Unlike the length of their queue, it also grows at a limit.
-    pub(crate) dead_lettered: Option<u64>,
+    pub dead_lettered: Option<u64>,
     /// Changes whenever a consumer fetches or settles. Without a change, a message that has left was trimmed or deleted.
-    pub(crate) position: Option<u64>,
+    pub position: Option<u64>,
     /// True if the consumers count, so that those of earlier releases are missing.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
     /// Grows with each new message. It can also count other things, so it is only an upper bound.
-    pub(crate) published: Option<u64>,
+    pub published: Option<u64>,
     /// A time within which nothing was acked.
-    pub(crate) quiet_for: Option<Duration>,
+    pub quiet_for: Option<Duration>,
     pub(crate) reported: Option<ReportedFlow>,
 }
 
@@ -122,7 +138,8 @@ pub(crate) struct ReportedFlow {
 }
 
 impl Totals {
-    pub(crate) fn new(settled: u64, retries: Retries) -> Self {
+    /// Returns the two counters that every broker with totals has.
+    pub fn new(settled: u64, retries: Retries) -> Self {
         Self {
             settled,
             retries,
@@ -138,25 +155,23 @@ impl Totals {
 
 /// The broker's knowledge about the settlements that were retries or postponements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retries {
+pub enum Retries {
+    /// Their number.
     Counted(u64),
     /// The counter also includes the messages that were published with a delay.
-    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     OrDelays(u64),
     /// Only the time since the last failure is known, and [`Totals::settled`] leaves out the retries.
-    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Last(Option<Duration>),
     /// They are the settlements after which the queue still has the message.
-    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
     Uncounted,
 }
 
 /// The broker's knowledge about whether a queue needs a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
+    /// The queue needs a consumer.
     Work,
     /// Nothing has ever consumed the queue. It may be the error queue of another program.
-    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     Unread,
     /// Its messages expire, and nothing has ever consumed it. It may be the delay queue of another program.
     Timer,
@@ -166,35 +181,20 @@ pub(crate) enum Purpose {
 
 /// A fact about a queue that the person on call needs, and that its counts do not show.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Remark {
-    BlockedKey {
-        queue: String,
-        key: String,
-    },
-    Policies(Threatened),
-    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+pub enum Remark {
+    /// The queue is paused, so that no consumer gets its messages.
     Paused,
     /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     NewGroup(Vec<String>),
     /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
     NoStart,
-    #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
-    Converting,
-    /// This many messages stay in a work queue, and will not be delivered again.
-    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
-    Exhausted(u64),
+    /// Any other fact, as a sentence with its cause and its fix.
+    Other(String),
 }
 
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BlockedKey { queue, key } => write!(
-                f,
-                "key {key:?} is blocked while its first message is retried; find the error with `windlass messages list \
-                 {queue} --delayed`, then fix its cause or delete that message"
-            ),
-            Self::Policies(threatened) => threatened.fmt(f),
             Self::Paused => f.write_str("the queue is paused, so its workers receive no jobs"),
             Self::NewGroup(others) if others.is_empty() => f.write_str(
                 "these counts may be misleading, because the selected consumer group has never read the queue; \
@@ -206,15 +206,7 @@ impl fmt::Display for Remark {
                  set the `group` option to the group that your consumers use (existing groups: {})",
                 others.join(", ")
             ),
-            Self::Exhausted(count) => write!(
-                f,
-                "{count} undeliverable messages remain in the stream, because they reached `max_deliver` or do \
-                 not match any consumer's filter; read them with `nats stream view`"
-            ),
-            Self::Converting => f.write_str(
-                "the queue is being converted, so consumers receive no messages; if the conversion was \
-                 interrupted, run `windlass convert` again",
-            ),
+            Self::Other(text) => f.write_str(text),
             Self::NoStart => f.write_str(
                 "the consumer group has no committed offset, so it will skip all records published before \
                  its first consumer starts; to read them, change `auto.offset.reset=latest` to `earliest`",
@@ -225,30 +217,52 @@ impl fmt::Display for Remark {
 
 /// The broker's knowledge about the consumers of a queue.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Presence {
+pub enum Presence {
+    /// The queue has a consumer.
     Present,
+    /// The queue has no consumer.
     Absent,
     /// No consumer is at work. An idle one leaves no trace, so only a message that keeps waiting shows that there is none.
     Silent,
+    /// The broker cannot tell.
     Unknown,
 }
 
 impl Presence {
-    pub(crate) fn known(has_consumers: bool) -> Self {
+    /// Returns `Present` or `Absent`.
+    pub fn known(has_consumers: bool) -> Self {
         if has_consumers { Self::Present } else { Self::Absent }
     }
 
-    /// For a broker whose only trace of a consumer is a lease that has not ended.
-    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code))]
-    pub(crate) fn by_leases(stats: &QueueStats) -> Self {
+    /// Returns the presence on a broker whose only trace of a consumer is a lease that has not ended.
+    pub fn by_leases(stats: &QueueStats) -> Self {
         if stats.in_flight > Some(0) { Self::Present } else { Self::Silent }
     }
 }
 
-impl Broker {
-    /// Asks the connection. On RabbitMQ, [add](Survey::with_report) the report of the management API.
-    pub(crate) async fn survey(&self, queue: &str, options: &SourceOptions) -> Result<Survey> {
-        let view = self.view(queue, options)?;
-        self.call("stats", |backend| backend.survey(view)).await
-    }
+/// The state of the keys of a keyed queue.
+#[derive(Debug)]
+pub struct KeyCounts {
+    /// The limit of the queue.
+    pub max_per_key: u32,
+    /// Up to [`BUSIEST`](Self::BUSIEST) keys with their numbers of unfinished messages, the largest first.
+    pub busiest: Vec<(String, u64)>,
+    /// The age of the oldest message that waits for its key.
+    pub oldest: Option<Duration>,
+    /// Of the keys whose first message is being retried, the one for which another message has waited longest.
+    pub retrying: Option<RetryingKey>,
+}
+
+/// A key whose messages wait behind a retry or a postponed message. Only a limit of 1 has such keys.
+#[derive(Debug, Clone)]
+pub struct RetryingKey {
+    /// The key.
+    pub key: String,
+    /// The age of the first message behind the retry.
+    pub wait: Duration,
+}
+
+impl KeyCounts {
+    /// The number of keys that the tools show.
+    pub const BUSIEST: u8 = 5;
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::Once;
+use crate::broker::Once;
 use crate::message::Message;
 use crate::source::SourceOptions;
 

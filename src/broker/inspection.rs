@@ -1,6 +1,9 @@
-//! The ways in which a broker forces a copy to differ from its original.
+//! The methods of [`Broker`] that serve the tools for operators: counts, reports, and the caveats of a copy.
 
-use super::Broker;
+use futures::TryFutureExt;
+
+use super::backend::{Backend, LiveFacts, Report, Survey, WaitQueue};
+use super::{Broker, ListedQueue};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::SourceOptions;
@@ -18,9 +21,6 @@ pub enum Copying {
     /// Moves messages from one queue to another, as `windlass move` does.
     Move,
 }
-
-/// Returns the caveats of a command for a queue. Each names the difference and its cause, like the text of an error.
-pub(crate) type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
 
 /// # Caveats for tools
 impl Broker {
@@ -46,7 +46,8 @@ impl Broker {
     pub(crate) async fn redrive_caveats(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
         // If the broker cannot tell, all of them may apply.
         if let Ok(view) = self.view(queue, options)
-            && let Ok(Some(found)) = self.call("find queue", |backend| backend.redrive_caveats(view)).await
+            && let Ok(Some(found)) =
+                self.call("find queue", |backend| backend.tools().redrive_caveats(view)).await
         {
             return found.into_iter().map(Into::into).collect();
         }
@@ -76,13 +77,9 @@ impl Broker {
     }
 
     /// Returns the settings of a queue because of which the broker removes waiting messages, such as a TTL.
-    pub(crate) async fn removing_settings(
-        &self,
-        queue: &str,
-        options: &SourceOptions,
-    ) -> Result<Vec<&'static str>> {
+    async fn removing_settings(&self, queue: &str, options: &SourceOptions) -> Result<Vec<&'static str>> {
         let view = self.view(queue, options)?;
-        self.call("find queue", |backend| backend.find_limits(view)).await
+        self.call("find queue", |backend| backend.tools().find_limits(view)).await
     }
 
     /// Returns the caveat for the copy of a message, if that has a priority which this broker ignores.
@@ -98,8 +95,7 @@ impl Broker {
     pub(crate) fn carry_priority(&self, copy: Message, queue: &str) -> Message {
         let Some(priority) = copy.priority().filter(|priority| *priority > 0) else { return copy };
         self.warn_of(Vec::from_iter(self.priority_caveat(&copy)), queue);
-        // Only RabbitMQ has a property for it.
-        let is_stored = self.system() == "rabbitmq" || copy.headers().get(Message::PRIORITY).is_some();
+        let is_stored = self.0.facts.has_priority_property || copy.headers().get(Message::PRIORITY).is_some();
         if is_stored { copy } else { copy.with_priority(priority) }
     }
 
@@ -109,5 +105,75 @@ impl Broker {
         for caveat in caveats {
             tracing::warn!(target: "windlass::caveats", queue, "{}", Escaped(&caveat));
         }
+    }
+}
+
+impl Broker {
+    /// Asks the connection. On RabbitMQ, [add](Survey::with_report) the report of the management API.
+    pub(crate) async fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> Result<Survey> {
+        let view = self.view(queue, options)?;
+        let count = |backend: &'a dyn Backend| Box::pin(backend.stats(view).map_ok(Survey::from));
+        self.call("stats", |backend| backend.tools().survey(view).unwrap_or_else(|| count(backend))).await
+    }
+
+    pub(crate) fn live_facts(&self) -> LiveFacts {
+        self.0.facts.live
+    }
+
+    /// Returns the queues of the catalog, for their reports. Without them, some numbers are unknown.
+    pub(crate) async fn catalog(&self) -> Vec<ListedQueue> {
+        let Some(list) = self.0.catalog.get() else { return Vec::new() };
+        list().await.unwrap_or_else(|error| {
+            tracing::warn!(
+                target: "windlass::overview", error = %Escaped(Chain(&error)),
+                "failed to query the management API, so the counts of delayed and in-flight messages are \
+                 unknown; check the API's URL and credentials"
+            );
+            Vec::new()
+        })
+    }
+
+    pub(crate) fn has_catalog(&self) -> bool {
+        self.0.catalog.get().is_some()
+    }
+
+    /// Returns the report about one queue. Counts its wait queues again, because a repair acts on these numbers.
+    pub(crate) async fn report(&self, queue: &str) -> Result<Option<Report>> {
+        let listed = self.catalog().await.into_iter().find(|listed| listed.name == queue);
+        let Some(mut report) = listed.and_then(|listed| listed.report) else { return Ok(None) };
+        report.wait_queues = self.count_again(report.wait_queues).await?;
+        Ok(Some(*report))
+    }
+
+    /// Returns the wait queues of a queue, longest delay first, or `None` if the user may not see them.
+    ///
+    /// Only a report has those of stored formats 1 to 6, and the temporary ones.
+    pub(crate) async fn wait_queues(
+        &self,
+        queue: &str,
+        report: Option<&Report>,
+    ) -> Result<Option<Vec<WaitQueue>>> {
+        if let Some(report) = report {
+            return Ok(Some(report.wait_queues.clone()));
+        }
+        let names = match self.call("find queue", |backend| backend.tools().wait_queues(queue)).await {
+            Err(error) if error.kind() == ErrorKind::Refused => return Ok(None),
+            names => names?,
+        };
+        let waits = names.into_iter().map(|name| WaitQueue { name, messages: 0 });
+        self.count_again(waits.collect()).await.map(Some)
+    }
+
+    /// Also leaves out the wait queues that do not exist.
+    async fn count_again(&self, waits: Vec<WaitQueue>) -> Result<Vec<WaitQueue>> {
+        let mut counted = Vec::new();
+        for wait in waits {
+            match self.stats(&wait.name).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) if error.kind() == ErrorKind::Refused => counted.push(wait),
+                stats => counted.push(WaitQueue { messages: stats?.ready, ..wait }),
+            }
+        }
+        Ok(counted)
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! All times are microseconds on the clock of the store.
 
-/// The state of a [shared limit](super::SharedLimit), which a backend stores under its name. A new limit has the default.
+/// The state of a [shared limit](crate::broker::shared_limit::SharedLimit), which a backend stores under its name. A new limit has the default.
 ///
 /// Times are microseconds since the Unix epoch, on the clock of the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Schedule {
     }
 }
 
-/// A request for calls of a shared limit. The argument of [`Backend::reserve`](crate::broker::Backend::reserve).
+/// A request for calls of a shared limit. The argument of [`Backend::reserve`](crate::broker::backend::Backend::reserve).
 #[derive(Debug, Clone, Copy)]
 pub struct Reservation {
     /// 0 only prepares the store, checks the permissions, and takes the refund.
@@ -115,7 +115,7 @@ fn at_most(wanted: u32, free: i64) -> u32 {
     u32::try_from(free.min(wanted.into())).unwrap_or(0)
 }
 
-/// A request about the pause of a shared limit. The argument of [`Backend::pause_limit`](crate::broker::Backend::pause_limit).
+/// A request about the pause of a shared limit. The argument of [`Backend::pause_limit`](crate::broker::backend::Backend::pause_limit).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Pause {

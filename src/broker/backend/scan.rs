@@ -1,26 +1,24 @@
-//! Reads waiting messages, and leaves them in their queue.
+//! Takes the messages that a backend reads without removing them from their queue.
 
 use std::fmt;
 use std::ops::ControlFlow;
 
-use super::{Broker, Key, Part};
-use crate::error::Result;
+use super::tools::{Part, StorageKey};
 use crate::message::Message;
-use crate::precompiled::Precompiled;
-use crate::source::SourceOptions;
 
 /// The limits for the number of messages in a page.
 const FIRST_PAGE: usize = 10;
 const LARGEST_PAGE: usize = 500;
 
-type Visit<'a> = dyn FnMut(Message, Key) -> ControlFlow<()> + Send + 'a;
+type Visit<'a> = dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send + 'a;
 
-/// The purpose of a scan, for NATS, which can add messages that were delivered and not acked to the ready ones.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Reach {
+/// The purpose of a scan, for a broker such as NATS, which can add messages that were delivered and not acked to the ready
+/// ones.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Reach {
     /// Only the part itself.
     Exact,
-    /// All that [`Broker::browse`] shows.
+    /// All that [`Broker::browse`](crate::Broker::browse) shows.
     Browsed,
     /// A search for ids, which must find a poison message although that is never ready again.
     Named,
@@ -30,8 +28,7 @@ pub(crate) enum Reach {
 pub struct Visitor<'a> {
     visit: &'a mut Visit<'a>,
     part: Part,
-    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
-    pub(crate) reach: Reach,
+    reach: Reach,
     left: usize,
     seen: usize,
     /// The size of the recent large messages.
@@ -41,7 +38,7 @@ pub struct Visitor<'a> {
 
 impl<'a> Visitor<'a> {
     /// The size at which a page should end.
-    pub(crate) const PAGE_BYTES: usize = 8 << 20;
+    pub const PAGE_BYTES: usize = 8 << 20;
 
     pub(crate) fn new(part: Part, reach: Reach, limit: usize, visit: &'a mut Visit<'a>) -> Self {
         Self { visit, part, reach, left: limit, seen: 0, typical_bytes: 1, has_given_up: None }
@@ -53,8 +50,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// Reports that the scan ends without some messages that the queue may have had at its start.
-    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
-    pub(crate) fn give_up(&mut self) {
+    pub fn give_up(&mut self) {
         if let Some(has_given_up) = self.has_given_up.as_deref_mut() {
             *has_given_up = true;
         }
@@ -64,6 +60,11 @@ impl<'a> Visitor<'a> {
     /// [`LiveFacts::LISTING`](super::LiveFacts::LISTING).
     pub fn part(&self) -> Part {
         self.part
+    }
+
+    /// Returns the purpose of the scan.
+    pub fn reach(&self) -> Reach {
+        self.reach
     }
 
     /// Returns the number of messages to read next, or 0 if the scan must end.
@@ -78,17 +79,19 @@ impl<'a> Visitor<'a> {
     pub fn visit(&mut self, message: Message) {
         let reason = "windlass can only list such messages on this broker; use the broker's own tools to \
                       change or delete them";
-        self.visit_at(message, Key::Fixed(reason));
+        self.visit_at(message, StorageKey::Fixed(reason));
     }
 
-    /// Takes a message with the key by which it can be changed.
-    pub(crate) fn visit_at(&mut self, message: Message, key: Key) {
+    /// Takes a message with the key by which a tool can [change](super::Tools::change) it.
+    pub fn visit_at(&mut self, message: Message, key: StorageKey) {
         if self.left == 0 {
             return;
         }
         let key = match key {
-            Key::Number(_) | Key::Text(_) | Key::Fixed(_) if self.part == Part::InFlight => {
-                Key::InFlight(None)
+            StorageKey::Number(_) | StorageKey::Text(_) | StorageKey::Fixed(_)
+                if self.part == Part::InFlight =>
+            {
+                StorageKey::InFlight(None)
             }
             key => key,
         };
@@ -107,57 +110,6 @@ impl<'a> Visitor<'a> {
 impl fmt::Debug for Visitor<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Visitor").field("wanted", &self.wanted()).finish_non_exhaustive()
-    }
-}
-
-/// # Browsing messages
-impl Broker {
-    /// Returns up to `limit` messages that wait in a queue, in the order of their delivery, and leaves them there.
-    ///
-    /// On RabbitMQ and SQS, consumers do not get these messages during the call, and their order can change. On SQS,
-    /// each call adds one to [`Message::attempt`].
-    ///
-    /// # Errors
-    ///
-    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
-    /// with a redrive policy.
-    #[doc(alias("peek"))]
-    pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
-        self.browse_with(queue, &SourceOptions::default(), limit).await
-    }
-
-    /// Returns waiting messages as a source with these options would receive them, and leaves them in the queue.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`browse`](Self::browse), and `Unsupported` for an option that the broker does not have.
-    pub async fn browse_with(
-        &self,
-        queue: &str,
-        options: &SourceOptions,
-        limit: usize,
-    ) -> Result<Vec<Message>> {
-        self.browse_with_boxed(queue, options, limit).await
-    }
-
-    #[inline(never)]
-    fn browse_with_boxed<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        limit: usize,
-    ) -> Precompiled<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
-            let mut messages = Vec::new();
-            let mut keep = |message, _| {
-                messages.push(message);
-                ControlFlow::Continue(())
-            };
-            let visitor = Visitor::new(Part::Ready, Reach::Browsed, limit, &mut keep);
-            let view = self.view(queue, options)?;
-            self.call("browse", |backend| backend.scan(view, visitor)).await?;
-            Ok(messages)
-        })
     }
 }
 

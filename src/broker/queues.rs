@@ -1,11 +1,16 @@
 //! Creates several queues, with the help of a deployment if the connection has one, and deletes queues.
 
+use std::ops::ControlFlow;
+
 use futures::future::BoxFuture;
 
 use super::Broker;
+use super::backend::{Backend, Catalog, Part, Reach, Report, Visitor};
 use crate::codec::queue::{check_existing_name, check_name};
 use crate::error::{Error, Result};
+use crate::message::Message;
 use crate::precompiled::Precompiled;
+use crate::source::SourceOptions;
 
 pub(super) const CREATE: &str = "create queue";
 
@@ -138,4 +143,113 @@ impl Broker {
 /// Returns a function that adds the queue to an error, unless its context has it.
 fn with_queue(queue: &str) -> impl Fn(Error) -> Error {
     move |error| if error.has_context("queue", queue) { error } else { error.with_context("queue", queue) }
+}
+
+/// A queue that [`Broker::list_queues`] has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedQueue {
+    /// The name.
+    pub name: String,
+    /// The [group](crate::source::SourceOptions::group) that reads the queue, unless it is the default one.
+    pub group: Option<String>,
+    pub(crate) report: Option<Box<Report>>,
+}
+
+impl ListedQueue {
+    /// Creates an entry. For authors of a [`Backend`].
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), group: None, report: None }
+    }
+
+    /// Sets [`group`](Self::group).
+    #[must_use]
+    pub fn with_group(self, group: impl Into<String>) -> Self {
+        Self { group: Some(group.into()), ..self }
+    }
+}
+
+/// # Listing queues
+impl Broker {
+    /// Returns the queues and the dead-letter queues, sorted by name. [`Overview`](crate::overview::Overview) also counts
+    /// their messages.
+    ///
+    /// On Redis and NATS, a stream has one entry for each of its groups. On Kafka, each topic is a queue. Kafka and BullMQ
+    /// list no dead-letter queues. Redis and BullMQ search all keys of the database, which takes long if there are millions.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if a permission is missing. `Unsupported` on RabbitMQ, unless the connection has a
+    /// `Connector::management_api`.
+    pub async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        self.list_queues_boxed().await
+    }
+
+    #[inline(never)]
+    fn list_queues_boxed(&self) -> Precompiled<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            let list =
+                |backend| self.0.catalog.get().map_or_else(|| Backend::list_queues(backend), |list| list());
+            let mut queues = self.call("list queues", list).await?;
+            queues.sort_by(|one, other| (&one.name, &one.group).cmp(&(&other.name, &other.group)));
+            queues.dedup();
+            Ok(queues)
+        })
+    }
+
+    /// Makes a new connection list its queues with `catalog`.
+    pub(crate) fn list_with(&self, catalog: Catalog) {
+        self.0.catalog.get_or_init(|| catalog);
+    }
+}
+
+/// # Browsing messages
+impl Broker {
+    /// Returns up to `limit` messages that wait in a queue, in the order of their delivery, and leaves them there.
+    ///
+    /// On RabbitMQ and SQS, consumers do not get these messages during the call, and their order can change. On SQS,
+    /// each call adds one to [`Message::attempt`].
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
+    /// with a redrive policy.
+    #[doc(alias("peek"))]
+    pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
+        self.browse_with(queue, &SourceOptions::default(), limit).await
+    }
+
+    /// Returns waiting messages as a source with these options would receive them, and leaves them in the queue.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`browse`](Self::browse), and `Unsupported` for an option that the broker does not have.
+    pub async fn browse_with(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+        limit: usize,
+    ) -> Result<Vec<Message>> {
+        self.browse_with_boxed(queue, options, limit).await
+    }
+
+    #[inline(never)]
+    fn browse_with_boxed<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> Precompiled<'a, Result<Vec<Message>>> {
+        Box::pin(async move {
+            let mut messages = Vec::new();
+            let mut keep = |message, _| {
+                messages.push(message);
+                ControlFlow::Continue(())
+            };
+            let visitor = Visitor::new(Part::Ready, Reach::Browsed, limit, &mut keep);
+            let view = self.view(queue, options)?;
+            self.call("browse", |backend| backend.scan(view, visitor)).await?;
+            Ok(messages)
+        })
+    }
 }
