@@ -4,7 +4,7 @@
 //! cargo run --example jobs --features schedule,sqlite
 //! ```
 //!
-//! Start it in several terminals: each job and each tick still runs once. `tests/project/jobs.rs` tests it.
+//! Start it in several terminals: each job and each tick still runs once. `tests/repository/examples/jobs.rs` tests it.
 
 #![allow(clippy::print_stdout)]
 

@@ -1,6 +1,6 @@
 //! A service with two consumers that share a database. They stop together at Ctrl-C or SIGTERM.
 //!
-//! `tests/project/service.rs` runs `serve` in memory, with its queues and dead letters.
+//! `tests/repository/examples/service.rs` runs `serve` in memory, with its queues and dead letters.
 
 #![allow(clippy::print_stdout)]
 

@@ -2,7 +2,7 @@
 //!
 //! The limits and the pauses live in the broker, so they hold for any number of replicas.
 //!
-//! `tests/project/webhooks.rs` tests `serve` on a controlled clock.
+//! `tests/repository/examples/webhooks.rs` tests `serve` on a controlled clock.
 
 #![allow(clippy::print_stdout)]
 

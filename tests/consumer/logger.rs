@@ -9,7 +9,7 @@ use crate::support::child::Child;
 
 #[tokio::test]
 async fn env_logger_shows_a_dead_letter_and_no_line_for_a_healthy_message() {
-    let mut child = Child::start_with("logger::child_with_env_logger", &[], |command| {
+    let mut child = Child::start_with("consumer::logger::child_with_env_logger", &[], |command| {
         command.env("RUST_LOG", "info");
     });
     for expected in [
@@ -26,7 +26,7 @@ async fn env_logger_shows_a_dead_letter_and_no_line_for_a_healthy_message() {
 
 #[tokio::test]
 async fn the_default_filter_of_env_logger_shows_a_dead_letter_with_its_queue() {
-    let mut child = Child::start_with("logger::child_with_env_logger", &[], |command| {
+    let mut child = Child::start_with("consumer::logger::child_with_env_logger", &[], |command| {
         command.env_remove("RUST_LOG");
     });
     let line = child.receive().await.unwrap();

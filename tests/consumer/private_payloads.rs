@@ -9,7 +9,7 @@ use windlass::source::DeadLetter;
 use windlass::{Context, Message, QueueConsumer, Router};
 
 use crate::bench::bench;
-use crate::router::routed;
+use crate::handler::router::routed;
 use crate::support::{Logs, log_to};
 
 const CARD: &str = "4111111111111111";

@@ -8,8 +8,8 @@ use windlass::memory::Operation;
 use windlass::source::DeadLetter;
 use windlass::{ConsumerHandle, Error, ErrorKind, Message};
 
+use super::ordered_streams::run_loop;
 use crate::bench::secs;
-use crate::ordered_streams::run_loop;
 use crate::workload::{Call, Consumer, HOUR, MINUTE, Workload, down, stall};
 
 const BROKERS: [&str; 2] = ["rabbitmq", "kafka"];

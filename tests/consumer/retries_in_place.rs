@@ -11,8 +11,8 @@ use windlass::consumer::{ConsumerEvent, RetryPolicy, StallReason};
 use windlass::source::{Capabilities, DeadLetter, Delivery, Nack, Receipt, Settlement};
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
+use super::ordered_streams::run_loop;
 use crate::bench::secs;
-use crate::ordered_streams::run_loop;
 use crate::support::child::Child;
 use crate::workload::{Call, HOUR, MINUTE, Workload, down, stall};
 
@@ -152,9 +152,10 @@ async fn a_key_that_stops_its_partition_is_named_while_other_partitions_go_on() 
 
 #[tokio::test]
 async fn an_operator_can_dead_letter_a_message_that_blocks_its_key() {
-    let mut child = Child::start_with("retries_in_place::child_with_named_messages", &[], |command| {
-        command.env("WINDLASS_POISON_IDS", "0,1");
-    });
+    let mut child =
+        Child::start_with("consumer::retries_in_place::child_with_named_messages", &[], |command| {
+            command.env("WINDLASS_POISON_IDS", "0,1");
+        });
     assert_eq!(child.receive().await.as_deref(), Some("checked"));
     assert!(child.stop().await.success());
 }

@@ -13,7 +13,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::source::{Nack, Receipt};
 use windlass::{BatchConsumer, BatchContext, Error, ErrorKind, HandlerError, MessageSource};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{drive, receive, sized};
 
 const LEASE: Duration = Duration::from_secs(30);

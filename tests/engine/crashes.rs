@@ -14,7 +14,7 @@ use windlass::engine::{Action, Engine};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 
 /// Runs a process for 10 s. If it crashes, returns the number of copies whose original was not acked.
 async fn run_process(clock: &ControlledClock, queue: &MemoryQueue) -> Option<usize> {

@@ -14,7 +14,7 @@ use windlass::engine::Engine;
 use windlass::memory::MemoryBroker;
 use windlass::{BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::hooked::{Hook, hooked};
+use super::hooked::{Hook, hooked};
 
 const SECOND: Duration = Duration::from_secs(1);
 

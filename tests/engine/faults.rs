@@ -16,7 +16,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::source::Nack;
 use windlass::{Context, Error, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::hooked::{Hook, Hooked, hooked};
+use super::hooked::{Hook, Hooked, hooked};
 use crate::support::{bounded, receive, sized};
 
 fn world(messages: usize) -> (ControlledClock, MemoryQueue) {

@@ -12,7 +12,7 @@ use windlass::memory::MemoryBroker;
 use windlass::source::Prefetch;
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{Logs, drive, log_to, receive};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use windlass::engine::Engine;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::{Health, Nack, Receipt};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::receive;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::{Health, Prefetch};
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
-use crate::hooked::{Hooked, hooked};
+use super::hooked::{Hooked, hooked};
 use crate::support::{Logs, drive, log_to, sized};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);

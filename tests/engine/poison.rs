@@ -15,7 +15,7 @@ use windlass::engine::Engine;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{Logs, log_to};
 
 const SECOND: Duration = Duration::from_secs(1);

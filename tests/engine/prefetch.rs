@@ -14,7 +14,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Prefetch;
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{receive, sized};
 
 const MB: usize = 1_000_000;

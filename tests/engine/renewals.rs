@@ -13,7 +13,7 @@ use windlass::engine::{Action, Engine};
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::{ConsumerHandle, Context, Error, ErrorKind, HandlerError, QueueConsumer};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MESSAGES: usize = 10;

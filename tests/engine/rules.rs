@@ -14,7 +14,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::source::{DeadLetter, Delivery, Health, Nack};
 use windlass::{Context, Error, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{drive, receive, until};
 
 const fn secs(seconds: u64) -> Duration {

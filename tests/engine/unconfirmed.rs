@@ -15,7 +15,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::source::Prefetch;
 use windlass::{Error, ErrorKind, HandlerError, Message, MessageSource};
 
-use crate::hooked::hooked;
+use super::hooked::hooked;
 use crate::support::{Logs, bounded, log_to, until};
 
 fn filled(count: usize) -> MemoryQueue {

@@ -1,0 +1,5 @@
+//! Tests of the controlled clock.
+
+mod controlled;
+mod determinism;
+mod stops;

@@ -1,0 +1,4 @@
+//! Tests of messages and their headers.
+
+mod conversions;
+mod trace;
