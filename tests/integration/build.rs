@@ -1,4 +1,4 @@
-//! Joins the Rust programs of the README into one file, as a reader would. `rabbitmq/readme.rs` runs them.
+//! Joins the Rust programs of the README into one file, as a reader would. `drivers/rabbitmq/readme.rs` runs them.
 
 use std::path::Path;
 use std::{env, fs, io};

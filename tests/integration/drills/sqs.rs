@@ -1,7 +1,7 @@
 //! The events of SQS. A gateway in front of the simulator plays those that only Amazon's service has.
 
 #[allow(dead_code)] // the tests of the driver use the rest
-#[path = "../sqs/gateway.rs"]
+#[path = "../drivers/sqs/gateway.rs"]
 mod gateway;
 
 use std::collections::HashMap;

@@ -23,16 +23,7 @@ use self::servers::Servers;
 
 /// The slow binaries, in the order in which they start. The others fill the gaps at the end.
 const FIRST: [&str; 11] = [
-    "rabbitmq",
-    "sqs",
-    "kafka",
-    "amqp10",
-    "operations",
-    "drills",
-    "services",
-    "bullmq",
-    "postgres",
-    "nats",
+    "rabbitmq", "sqs", "kafka", "amqp10", "tools", "drills", "services", "bullmq", "postgres", "nats",
     "redis",
 ];
 

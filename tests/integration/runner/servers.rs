@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use tokio::sync::OnceCell;
 
-const USERS: [&str; 5] = ["amqp10", "operations", "rabbitmq", "release", "services"];
+const USERS: [&str; 5] = ["amqp10", "rabbitmq", "release", "services", "tools"];
 
 /// The name and the value of the environment variable that leads to a server.
 pub(crate) type Variable = (&'static str, String);

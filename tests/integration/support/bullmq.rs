@@ -8,7 +8,7 @@ use tokio::process::{Child, ChildStdout, Command};
 
 use super::bounded;
 
-/// A process that runs `tests/integration/bullmq/peer.mjs`. It is killed when it is dropped.
+/// A process that runs `tests/integration/drivers/redis/bullmq/peer.mjs`. It is killed when it is dropped.
 pub struct Node {
     process: Child,
     output: Lines<BufReader<ChildStdout>>,
@@ -20,7 +20,7 @@ impl Node {
         let node = std::env::var("BULLMQ_NODE")
             .expect("BULLMQ_NODE is not set; run `export BULLMQ_NODE=$(tests/servers/bullmq)`");
         let mut command = Command::new(node);
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/bullmq/peer.mjs"));
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/drivers/redis/bullmq/peer.mjs"));
         command.args([version.to_string(), port.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.kill_on_drop(true).spawn().unwrap();
         Self { output: BufReader::new(process.stdout.take().unwrap()).lines(), process }

@@ -43,7 +43,7 @@ pub use support::*;
 // Only tests use these, but a dev-dependency cannot be optional.
 #[cfg(feature = "sqs")]
 use aws_smithy_http_client as _;
-#[cfg(feature = "formats")]
+#[cfg(feature = "codec")]
 use chrono as _;
 #[cfg(feature = "all")]
 use pulldown_cmark as _;

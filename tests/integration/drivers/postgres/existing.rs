@@ -12,7 +12,7 @@ use crate::{assert_fails, migrate, new_database, upgrade};
 
 /// Returns the grants that the manual lists for a role, one by one, such as `SELECT ON windlass.queues`.
 fn documented(role: &str) -> Vec<String> {
-    let lines = include_str!("../../../docs/reference/postgres.md").lines();
+    let lines = include_str!("../../../../docs/reference/postgres.md").lines();
     let grants = lines.filter_map(|line| line.strip_prefix("GRANT ")?.split_once(" TO "));
     let grants = grants.filter(|(_, roles)| roles.contains(role)).flat_map(|(grant, _)| {
         let (privileges, object) = grant.split_once(" ON ").unwrap();

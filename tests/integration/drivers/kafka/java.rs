@@ -84,7 +84,7 @@ type Request = (String, oneshot::Sender<String>);
 
 /// Starts the process on a thread, because it outlives the runtime of a test.
 fn start(address: String) -> mpsc::Sender<Request> {
-    const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kafka/Client.java");
+    const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/drivers/kafka/Client.java");
     let (sender, requests) = mpsc::channel::<Request>();
     std::thread::spawn(move || {
         let mut command = Command::new(std::env::var("KAFKA_SERVER").unwrap());

@@ -124,7 +124,8 @@ async fn open(network: &Proxy) -> Broker {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_prefetch_of_the_manual_keeps_four_replicas_under_the_limit() {
     assert!(
-        include_str!("../../../docs/reference/redis.md").contains(&format!("max_prefetch({MAX_PREFETCH})"))
+        include_str!("../../../../docs/reference/redis.md")
+            .contains(&format!("max_prefetch({MAX_PREFETCH})"))
     );
     // On a distant server, a source prefetches more, and its acks take longer.
     for (is_ordered, delay_ms) in [(false, 0), (true, 0), (false, 20), (true, 20)] {

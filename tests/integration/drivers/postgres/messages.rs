@@ -62,7 +62,7 @@ async fn a_kind_outside_the_headers_is_dead_lettered_with_a_warning() {
 #[tokio::test]
 async fn the_statement_of_the_guide_sets_a_kind() {
     let (broker, client, queue) = set_up("kind").await;
-    let blocks = include_str!("../../../docs/reference/postgres.md").split("```");
+    let blocks = include_str!("../../../../docs/reference/postgres.md").split("```");
     let publish =
         blocks.filter_map(|block| block.strip_prefix("sql\n")).find(|sql| sql.contains("windlass-kind"));
     client.batch_execute(&publish.unwrap().replace("'orders'", &format!("'{queue}'"))).await.unwrap();

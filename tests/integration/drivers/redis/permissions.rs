@@ -11,7 +11,7 @@ use crate::{ack_next, after, counts, end_leases, fail_in_each_way, group, plain,
 
 /// Returns the rules in a row of the manual's table.
 pub(crate) fn rules(task: &str) -> String {
-    let mut lines = include_str!("../../../docs/reference/redis.md").lines();
+    let mut lines = include_str!("../../../../docs/reference/redis.md").lines();
     let row = lines.find(|line| line.starts_with(&format!("| {task}"))).unwrap();
     row.rsplit('`').nth(1).unwrap().replace('\\', "")
 }

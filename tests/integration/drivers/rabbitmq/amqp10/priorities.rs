@@ -1,8 +1,8 @@
 //! Priorities, and the commands for dead letters on queues that are sorted by them.
 
-#[path = "../rabbitmq/priorities/levels.rs"]
+#[path = "../priorities/levels.rs"]
 mod levels;
-#[path = "../rabbitmq/priorities/prefetch.rs"]
+#[path = "../priorities/prefetch.rs"]
 mod prefetch;
 
 use std::time::Duration;

@@ -26,7 +26,7 @@ const HTML: &str =
 fn browser(story: &str) -> Command {
     let node = std::env::var("CHROMIUM_NODE").expect("run `export CHROMIUM_NODE=$(tests/servers/chromium)`");
     let mut browser = Command::new(node);
-    browser.arg(format!("{}/operations/browser/{story}.mjs", env!("CARGO_MANIFEST_DIR"))).kill_on_drop(true);
+    browser.arg(format!("{}/tools/browser/{story}.mjs", env!("CARGO_MANIFEST_DIR"))).kill_on_drop(true);
     browser
 }
 

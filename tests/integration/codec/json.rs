@@ -51,7 +51,7 @@ async fn a_reference_is_relative_to_the_id_of_the_schema() {
 
 #[tokio::test]
 async fn a_schema_cannot_name_a_file() {
-    let file = concat!("file://", env!("CARGO_MANIFEST_DIR"), "/formats/fixtures/records.json");
+    let file = concat!("file://", env!("CARGO_MANIFEST_DIR"), "/codec/fixtures/records.json");
     let schema = json!({ "$ref": file }).to_string();
     assert_invalid(
         codec(&Server::start().await).with_schema("own", &schema).await,

@@ -20,7 +20,7 @@ const BYTES: &str = "retention.bytes";
 
 async fn capped() -> &'static Kafka {
     const SETTINGS: [&str; 2] = [
-        concat!("plugin=", env!("CARGO_MANIFEST_DIR"), "/kafka/TopicPolicy.java"),
+        concat!("plugin=", env!("CARGO_MANIFEST_DIR"), "/drivers/kafka/TopicPolicy.java"),
         "create.topic.policy.class.name=TopicPolicy",
     ];
     static CAPPED: OnceCell<Kafka> = OnceCell::const_new();

@@ -13,7 +13,7 @@ use crate::{Shop, ack_next, counts, end_leases, plain, run, with_queue};
 /// Returns the rules in these rows of the manual's table, and those for all tasks.
 pub(crate) fn rules(tasks: &[&str]) -> String {
     let row = |task: &&str| {
-        let mut lines = include_str!("../../../docs/reference/bullmq.md").lines();
+        let mut lines = include_str!("../../../../../docs/reference/bullmq.md").lines();
         lines.find(|line| line.starts_with(&format!("| {task}"))).unwrap().rsplit('`').nth(1).unwrap()
     };
     ["all tasks"].iter().chain(tasks).map(row).collect::<Vec<_>>().join(" ").replace("emails", "orders")

@@ -14,7 +14,7 @@ use crate::{broker, dead_letter_next, shared_server};
 
 /// Returns a broker with exactly the actions that the manual lists for a task.
 async fn allowed_to(task: &str) -> Broker {
-    let mut manual = include_str!("../../../docs/reference/sqs.md").lines();
+    let mut manual = include_str!("../../../../docs/reference/sqs.md").lines();
     let row = manual.find_map(|line| line.strip_prefix(&format!("| {task} |"))).expect(task);
     let (on_queue, on_dead_letters) = row.split_once('|').unwrap();
     let gateway = Gateway::denying(move |call| {

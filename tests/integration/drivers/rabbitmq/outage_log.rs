@@ -56,7 +56,7 @@ impl Service {
 }
 
 fn filter_of_readme() -> Targets {
-    let readme = include_str!("../../../README.md");
+    let readme = include_str!("../../../../README.md");
     let filter = readme.split_once("with_env_filter(\"").and_then(|(_, rest)| rest.split('"').next());
     filter.unwrap_or("info").parse().unwrap()
 }

@@ -1,6 +1,6 @@
 //! The cases of `declare` that also run in memory, and an export of a real broker.
 
-#[path = "../../support/topology_cases.rs"]
+#[path = "../../../support/topology_cases.rs"]
 mod cases;
 
 use windlass::Broker;

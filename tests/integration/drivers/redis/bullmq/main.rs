@@ -33,7 +33,7 @@ mod dead_letters;
 mod faults;
 mod idle;
 mod interference;
-#[path = "../redis/keyless_scripts.rs"]
+#[path = "../keyless_scripts.rs"]
 mod keyless_scripts;
 mod ledger;
 mod live;
@@ -47,7 +47,7 @@ mod schedulers;
 mod sharing;
 mod stored;
 mod text;
-#[path = "../redis/traffic.rs"]
+#[path = "../traffic.rs"]
 mod traffic;
 mod twins;
 

@@ -82,7 +82,7 @@ async fn an_action_changes_only_what_its_question_showed_and_reports_what_happen
     let outage = tokio::spawn(async move { lose_the_connection_after_198_copies(&shared).await });
     let node = std::env::var("CHROMIUM_NODE").expect("run `export CHROMIUM_NODE=$(tests/servers/chromium)`");
     let mut browser = Command::new(node)
-        .arg(format!("{}/operations/browser/actions.mjs", env!("CARGO_MANIFEST_DIR")))
+        .arg(format!("{}/tools/browser/actions.mjs", env!("CARGO_MANIFEST_DIR")))
         .arg(format!("http://{}/", listener.local_addr().unwrap()))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

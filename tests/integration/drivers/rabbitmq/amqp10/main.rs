@@ -17,7 +17,7 @@ mod faults;
 mod foreign;
 mod ledger;
 mod mixed;
-#[path = "../rabbitmq/outage_log.rs"]
+#[path = "../outage_log.rs"]
 mod outage_log;
 mod permissions;
 mod priorities;
