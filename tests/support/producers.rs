@@ -1,4 +1,4 @@
-//! The routers of the guide `producers`, and the messages in `tests/producers`.
+//! The routers of the guide `producers`, and the messages in `tests/support/producers`.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -82,13 +82,13 @@ pub async fn call(router: Router<(), String>, message: Message) -> String {
 
 pub fn captured(producer: &str, name: &str) -> Value {
     let file = match producer {
-        "spring" => include_str!("../producers/spring.json"),
-        "masstransit" => include_str!("../producers/masstransit.json"),
-        "symfony" => include_str!("../producers/symfony.json"),
-        "nestjs" => include_str!("../producers/nestjs.json"),
-        "celery" => include_str!("../producers/celery.json"),
-        "s3" => include_str!("../producers/s3.json"),
-        "debezium" => include_str!("../producers/debezium.json"),
+        "spring" => include_str!("producers/spring.json"),
+        "masstransit" => include_str!("producers/masstransit.json"),
+        "symfony" => include_str!("producers/symfony.json"),
+        "nestjs" => include_str!("producers/nestjs.json"),
+        "celery" => include_str!("producers/celery.json"),
+        "s3" => include_str!("producers/s3.json"),
+        "debezium" => include_str!("producers/debezium.json"),
         _ => panic!("{producer} has no messages"),
     };
     serde_json::from_str::<Value>(file).unwrap()["messages"].get(name).expect(name).clone()

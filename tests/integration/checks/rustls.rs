@@ -1,6 +1,6 @@
 //! Checks that adding windlass does not change which provider rustls chooses for the other crates of a program.
 //!
-//! `tests/neighbours` runs such programs.
+//! `tests/repository/neighbours` runs such programs.
 
 use std::process::Command;
 
