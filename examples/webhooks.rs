@@ -2,7 +2,8 @@
 //!
 //! The limits and the pauses live in the broker, so they hold for any number of replicas.
 //!
-//! `tests/repository/examples/webhooks.rs` tests `serve` on a controlled clock.
+//! Run it with `cargo run --package windlass-integration --example webhooks`.
+//! `tests/integration/services/webhooks.rs` tests `serve` on a controlled clock.
 
 #![allow(clippy::print_stdout)]
 

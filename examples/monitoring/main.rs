@@ -1,7 +1,7 @@
 //! A service with all metrics of windlass. This folder also has alerts, a dashboard for Grafana, and a recipe for KEDA.
 //!
 //! ```sh
-//! cargo run --example monitoring --features metrics
+//! cargo run --package windlass-integration --example monitoring --features metrics
 //! prometheus --config.file examples/monitoring/prometheus.yml
 //! ```
 //!

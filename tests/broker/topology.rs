@@ -4,7 +4,6 @@ mod builders;
 #[path = "../support/topology_cases.rs"]
 mod cases;
 mod definitions;
-mod files;
 mod validation;
 
 use windlass::memory::MemoryBroker;

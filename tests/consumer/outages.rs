@@ -227,27 +227,3 @@ async fn the_circuit_of_one_route_stops_no_other_and_closes_despite_bad_messages
     workload.clock.advance(MINUTE).await;
     assert_eq!((handled.lock().unwrap().len(), breaker.state()), (2, CircuitState::Closed));
 }
-
-#[tokio::test]
-async fn the_log_and_a_metric_say_when_and_why_a_consumer_holds_back() {
-    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let _recording = metrics::set_default_local_recorder(&recorder);
-    let workload = Workload::like("rabbitmq");
-    let expect = |reason: &str, value: u8, line: &str| {
-        let gauge = format!(r#"windlass_consumers_holding_back{{queue="work",reason="{reason}"}} {value}"#);
-        let (page, logs) = (recorder.handle().render(), workload.logs.text());
-        assert!(page.contains(&gauge) && logs.contains(line), "{page}\n{logs}");
-    };
-    workload.publish(1);
-    let consumer = workload.consumer(|call| if call.attempt == 1 { down() } else { Ok(()) });
-    let consumer = consumer.circuit_breaker(CircuitBreaker::after_failures(1)).start().unwrap();
-    workload.clock.until_idle().await;
-    expect("circuit_open", 1, "WARN message=the consumer is paused: a circuit breaker is open");
-    workload.clock.advance(secs(1)).await;
-    expect("circuit_open", 0, r#"no longer paused queue="work" reason="circuit_open" lasted=1s"#);
-    consumer.pause().await;
-    workload.clock.until_idle().await;
-    expect("paused", 1, "INFO message=the consumer is paused: `ConsumerHandle::pause` was called");
-    consumer.stop().await;
-    expect("paused", 0, "the consumer has stopped");
-}

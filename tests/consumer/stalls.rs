@@ -133,21 +133,6 @@ async fn a_consumer_that_has_ended_with_an_error_is_not_alive() {
 }
 
 #[tokio::test]
-async fn a_gauge_and_the_log_show_the_beginning_and_the_end_of_a_stall() {
-    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let (bench, logs) = (bench(1), crate::support::Logs::default());
-    let _guards = (metrics::set_default_local_recorder(&recorder), crate::support::log_to(logs.clone()));
-    let consumer = bench.consumer(handler(secs(100), None)).start().unwrap();
-    for (value, line) in [(1, "no progress for 30 s: all workers are busy"), (0, "no longer stalled")] {
-        bench.clock.advance(secs(60)).await;
-        let gauge = format!(r#"windlass_consumers_stalled{{queue="work",reason="workers_busy"}} {value}"#);
-        let page = recorder.handle().render();
-        assert!(page.contains(&gauge) && logs.count(line) == 1, "{page}\n{}", logs.text());
-        assert_eq!(consumer.health(), windlass::source::Health::Ready);
-    }
-}
-
-#[tokio::test]
 async fn a_header_of_any_type_limits_its_key() {
     let bench = bench(0);
     let sevens = [7_i64.into(), 7_u8.into(), 7.0_f64.into(), "7".into(), HeaderValue::Bytes("7".into())];

@@ -1,4 +1,4 @@
-//! The log, the handle and the metrics agree on each kind of trouble.
+//! The log and the handle agree on each kind of trouble.
 
 use std::time::Duration;
 
@@ -64,37 +64,6 @@ async fn one_or_two_bad_messages_on_a_quiet_queue_are_no_stall() {
             );
         }
     }
-}
-
-#[tokio::test]
-async fn calls_that_all_fail_are_a_stall_in_the_log_the_handle_and_the_gauge_until_one_succeeds() {
-    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let _recording = metrics::set_default_local_recorder(&recorder);
-    let gauge = |value| {
-        let line = format!(r#"windlass_consumers_stalled{{queue="work",reason="suspected_outage"}} {value}"#);
-        recorder.handle().render().contains(&line)
-    };
-    let workload = Workload::like("rabbitmq");
-    let consumer = workload.consumer(|call| if call.at <= HOUR { down() } else { Ok(()) });
-    let policy =
-        RetryPolicy::delays([[secs(1), secs(4), secs(15), MINUTE].as_slice(), &[5 * MINUTE; 20]].concat());
-    let consumer = consumer.retry_policy(policy).start().unwrap();
-    workload.publish(10);
-    for _ in 0..60 {
-        workload.clock.advance(MINUTE).await;
-        let stall = stall(&consumer).unwrap();
-        assert!(
-            stall.reason == StallReason::SuspectedOutage && stall.detail.contains(ERROR) && gauge(1),
-            "{stall}"
-        );
-        consumer.liveness(secs(1)).unwrap();
-    }
-    let lines = workload.warnings_with("all handler calls are failing");
-    assert!(matches!(&*lines, [line] if line.contains(ERROR) && line.contains("is stalled")), "{lines:?}");
-    workload.clock.advance(2 * MINUTE).await;
-    assert!(
-        consumer.progress() == Progress::Idle && gauge(0) && workload.logs.count("no longer stalled") == 1
-    );
 }
 
 #[tokio::test]
@@ -324,18 +293,6 @@ async fn a_lasting_fault_of_the_broker_is_logged_although_brief_ones_have_used_u
     workload.traffic(MINUTE, 11 * MINUTE).await;
     let lines = workload.warnings_with("cannot receive messages");
     assert!(lines.len() == 6 && lines[5].contains("lasting"), "{lines:#?}");
-}
-
-#[tokio::test]
-async fn a_consumer_exports_that_it_is_not_stalled_during_its_first_long_job() {
-    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let _recording = metrics::set_default_local_recorder(&recorder);
-    let workload = Workload::like("postgres");
-    workload.publish(1);
-    let _consumer = workload.slow_consumer(10 * MINUTE, |_| Ok(())).timeout(20 * MINUTE).start().unwrap();
-    workload.clock.advance(MINUTE).await;
-    let page = recorder.handle().render();
-    assert!(page.contains(r#"windlass_consumers_stalled{queue="work",reason="workers_busy"} 0"#), "{page}");
 }
 
 #[tokio::test]

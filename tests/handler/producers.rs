@@ -1,4 +1,4 @@
-//! Each line of the guide `producers`, with the messages of that producer. `amqp10/producers.rs` has a real broker.
+//! Each line of the guide `producers`, with the messages of that producer. The tests of AMQP 1.0 have a real broker.
 
 #[allow(unreachable_pub)]
 #[path = "../support/producers.rs"]

@@ -351,21 +351,3 @@ async fn a_function_gets_its_state_also_in_batches() {
         .unwrap();
     assert_eq!(shop.after(1).await, ["5"]);
 }
-
-#[tokio::test]
-async fn metrics_have_the_kinds_that_have_a_route() {
-    let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let (_guard, shop) = (metrics::set_default_local_recorder(&exporter), Shop::new());
-    ["number", "refund"].into_iter().for_each(|kind| shop.publish(kind, "1"));
-    let consumer = QueueConsumer::new(shop.queue.source(), shop.routes(Router::new()));
-    let _consumer = consumer.on_event(windlass::metrics::recorder("orders")).start().unwrap();
-    shop.after(700).await;
-    let page = exporter.handle().render();
-    for line in [
-        r#"windlass_messages_total{queue="orders",outcome="done",settlement="ack",kind="number"} 1"#,
-        r#"windlass_handler_duration_seconds_count{queue="orders",outcome="done",kind="number"} 1"#,
-        r#"windlass_dead_letters_total{queue="orders",cause="unknown_kind",kind="other"} 1"#,
-    ] {
-        assert!(page.contains(line), "{line} is missing in\n{page}");
-    }
-}

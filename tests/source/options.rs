@@ -38,15 +38,6 @@ async fn a_dead_letter_queue_that_cannot_work_is_refused_when_the_source_opens()
     }
 }
 
-#[test]
-fn options_are_read_from_a_document() {
-    let options: SourceOptions = toml::from_str("group = 'billing'\nbody.field = 'payload'").unwrap();
-    let body = windlass::source::Body::Field("payload".into());
-    assert_eq!(options, SourceOptions::default().with_group("billing").with_body(body));
-    let error = options.refuse_beyond(&SourceOptions::default()).unwrap_err();
-    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("`group`"), "{error}");
-}
-
 #[tokio::test]
 async fn messages_of_an_unknown_queue_keep_their_place_unless_they_are_selected_by_id() {
     let memory = MemoryBroker::new();

@@ -15,7 +15,6 @@ pub mod crashes;
 pub mod exits;
 mod folders;
 pub mod handler_cases;
-mod http;
 pub mod imitation_cases;
 pub mod keyed_cases;
 pub mod latest_cases;
@@ -38,7 +37,6 @@ pub mod topic_cases;
 pub mod wait;
 
 pub use folders::{profile_folder, scratch_folder};
-pub use http::serve;
 pub use logs::{Logs, log_to};
 pub use memory::{peak_megabytes, try_peak_megabytes};
 pub use ports::Ports;

@@ -123,25 +123,3 @@ async fn scrapes_share_one_count_and_leave_out_the_numbers_that_are_unknown() {
     let of_missing = Vec::from_iter(text.lines().filter(|line| line.contains("missing")));
     assert_eq!(of_missing, [r#"windlass_queue_up{system="memory",queue="missing"} 0"#]);
 }
-
-#[tokio::test]
-async fn the_gauges_of_a_deleted_queue_become_unknown_in_the_facade() {
-    let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    let _guard = metrics::set_default_local_recorder(&exporter);
-    let clock = ControlledClock::new();
-    let broker = MemoryBroker::with_clock(clock.clone()).broker();
-    broker.create_queues(["orders", "mails"]).await.unwrap();
-    let has = |queue, value| {
-        let line = format!(r#"windlass_queue_backlog_messages{{system="memory",queue="{queue}"}} {value}"#);
-        exporter.handle().render().lines().any(|found| found == line)
-    };
-    let metrics = QueueMetrics::new(Overview::new(&broker));
-    let recording = tokio::spawn(async move { metrics.record_until(std::future::pending()).await });
-    clock.advance(MINUTE).await;
-    assert!(has("orders", "0") && has("mails", "0"));
-    broker.delete_queue("mails").await.unwrap();
-    clock.advance(MINUTE).await;
-    assert!(has("orders", "0") && has("mails", "NaN"));
-    recording.abort();
-    assert!(recording.await.is_err() && has("orders", "NaN"));
-}

@@ -12,7 +12,7 @@ use crate::support::{Server, bounded, tls_provider, until, until_some};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/monitoring");
 
-/// The metrics that exist only after a fault. `tests/consumer` checks their names.
+/// The metrics that exist only after a fault. `tools/exporters.rs` checks their names.
 const AFTER_FAULTS: [&str; 2] = ["windlass_consumers_stalled", "windlass_settle_errors_total"];
 
 fn read(name: &str) -> String {

@@ -11,6 +11,7 @@ mod certificates;
 #[path = "../../support/compressed.rs"]
 pub mod compressed;
 mod databases;
+mod http;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 #[cfg(feature = "nats")]
@@ -36,6 +37,7 @@ mod supervisor;
 pub mod support;
 
 pub use certificates::{Authority, Identity, tls_provider};
+pub use http::serve;
 pub use proxy::{Direction, Proxy};
 pub use server::Server;
 pub use support::*;
@@ -47,6 +49,10 @@ use aws_smithy_http_client as _;
 use chrono as _;
 #[cfg(feature = "all")]
 use pulldown_cmark as _;
+#[cfg(feature = "metrics")]
+use {
+    metrics as _, metrics_0_25 as _, metrics_exporter_prometheus as _, metrics_exporter_prometheus_0_19 as _,
+};
 
 /// Reports this test as skipped, in the words of the conformance suite. Return from the test afterwards.
 pub fn skip(reason: &str) {
@@ -55,7 +61,13 @@ pub fn skip(reason: &str) {
     std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
 }
 
-/// Compiles the examples of a page whose dependencies would slow down `cargo test`.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/reference/deployment.md")]
-pub struct Production;
+/// Compiles the examples of the pages whose dependencies would slow down `cargo test`.
+#[cfg(all(doctest, feature = "all"))]
+pub mod pages {
+    #[doc = include_str!("../../../docs/reference/deployment.md")]
+    pub mod deployment {}
+    #[doc = include_str!("../../../docs/monitoring.md")]
+    pub mod monitoring {}
+    #[doc = include_str!("../../../docs/payloads.md")]
+    pub mod payloads {}
+}

@@ -4,6 +4,9 @@
 
 mod access;
 mod actions;
+#[allow(dead_code)]
+#[path = "../../support/bench.rs"]
+mod bench;
 mod browser;
 mod browser_actions;
 mod commands;
@@ -15,6 +18,7 @@ mod dumps;
 mod edits;
 mod effects_ledger;
 mod expired;
+mod exporters;
 mod habits;
 mod held;
 mod inbox;
@@ -26,6 +30,7 @@ mod listing;
 mod live;
 mod long_jobs;
 mod losses;
+mod metrics;
 mod moving;
 mod pages;
 mod parking;
@@ -47,5 +52,8 @@ mod unacked;
 mod verdicts;
 mod wait_queues;
 mod web;
+#[allow(dead_code)]
+#[path = "../../support/workload.rs"]
+mod workload;
 
 use windlass_integration as support;

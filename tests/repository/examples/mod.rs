@@ -10,4 +10,3 @@ mod service;
 #[path = "../../../examples/testing.rs"]
 #[allow(dead_code)]
 mod testing;
-mod webhooks;

@@ -1,15 +1,15 @@
 //! A program with a logger of the `log` crate. It needs its own process, in which no test has set a subscriber.
 
 use std::io::Write;
+use std::time::Duration;
 
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::bench::secs;
 use crate::support::child::Child;
 
 #[tokio::test]
 async fn env_logger_shows_a_dead_letter_and_no_line_for_a_healthy_message() {
-    let mut child = Child::start_with("consumer::logger::child_with_env_logger", &[], |command| {
+    let mut child = Child::start_with("logger::child_that_uses_env_logger", &[], |command| {
         command.env("RUST_LOG", "info");
     });
     for expected in [
@@ -26,7 +26,7 @@ async fn env_logger_shows_a_dead_letter_and_no_line_for_a_healthy_message() {
 
 #[tokio::test]
 async fn the_default_filter_of_env_logger_shows_a_dead_letter_with_its_queue() {
-    let mut child = Child::start_with("consumer::logger::child_with_env_logger", &[], |command| {
+    let mut child = Child::start_with("logger::child_that_uses_env_logger", &[], |command| {
         command.env_remove("RUST_LOG");
     });
     let line = child.receive().await.unwrap();
@@ -37,7 +37,7 @@ async fn the_default_filter_of_env_logger_shows_a_dead_letter_with_its_queue() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "another test starts it"]
-async fn child_with_env_logger() {
+async fn child_that_uses_env_logger() {
     env_logger::Builder::from_default_env()
         .target(env_logger::Target::Stdout)
         .format(|output, record| writeln!(output, "\n#{} {}", record.level(), record.args()))
@@ -49,5 +49,5 @@ async fn child_with_env_logger() {
     }
     let ship = async |_: u32, _: Context| Ok::<_, HandlerError>(());
     let consumer = QueueConsumer::new(broker.source("orders").await.unwrap(), ship);
-    assert_eq!(consumer.stop_when_idle(secs(1)).start().unwrap().wait().await.stats.acked, 1);
+    assert_eq!(consumer.stop_when_idle(Duration::from_secs(1)).start().unwrap().wait().await.stats.acked, 1);
 }

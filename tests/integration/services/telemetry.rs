@@ -1,7 +1,8 @@
+//! The spans of publishers and handlers, and their export to OpenTelemetry.
+
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use metrics_exporter_prometheus::PrometheusBuilder;
 use opentelemetry::trace::{SpanKind, Status, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 use tracing::span::{Attributes, Id};
@@ -69,31 +70,6 @@ fn the_trace_context_layer_enables_no_further_level() {
         tracing_subscriber::registry().with(tracing_subscriber::fmt::layer().with_filter(LevelFilter::WARN));
     let with_traces = logs.with(windlass::trace_context_layer!());
     assert_eq!(tracing::Subscriber::max_level_hint(&with_traces), Some(LevelFilter::WARN));
-}
-
-#[tokio::test]
-async fn metrics_have_a_bounded_set_of_labels() {
-    let recorder = PrometheusBuilder::new().build_recorder();
-    let _guard = metrics::set_default_local_recorder(&recorder);
-    let queue = MemoryBroker::new().queue("orders");
-    (0..300).for_each(|number: u32| queue.publish((number % 2).to_string()));
-    let handle = |body: Bytes, context: Context| {
-        let error = || HandlerError::terminal(format!("error {}", context.message().id()));
-        std::future::ready(if body == "0" { Ok(()) } else { Err(error()) })
-    };
-    let consumer = QueueConsumer::with_codec(queue.source(), Raw, handle);
-    let consumer = consumer.on_event(windlass::metrics::recorder("orders")).start().unwrap();
-    queue.until(|queue| queue.acked() == 150 && queue.dead_letters().len() == 150).await.unwrap();
-    consumer.stop().await;
-    let page = recorder.handle().render();
-    for line in [
-        r#"windlass_messages_total{queue="orders",outcome="done",settlement="ack"} 150"#,
-        r#"windlass_messages_total{queue="orders",outcome="terminal",settlement="dead_letter"} 150"#,
-        r#"windlass_dead_letters_total{queue="orders",cause="terminal"} 150"#,
-    ] {
-        assert!(page.contains(line), "{line} is missing in\n{page}");
-    }
-    assert!(page.lines().count() < 60, "{page}");
 }
 
 /// Collects the names and the fields of all spans.

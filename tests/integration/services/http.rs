@@ -1,3 +1,5 @@
+//! A handler that serves both a queue and an HTTP route.
+
 use std::sync::Arc;
 
 use axum::Router;

@@ -1,6 +1,8 @@
-//! Topologies from TOML and JSON.
+//! Topologies and the options of a source, from TOML and JSON.
 
+use windlass::ErrorKind;
 use windlass::message::{HeaderValue, Headers};
+use windlass::source::SourceOptions;
 use windlass::topology::{BindingSpec, ExchangeSpec, QueueSpec, Topology};
 
 #[test]
@@ -77,4 +79,13 @@ fn a_mistake_in_a_file_is_named() {
         let from_json = serde_json::from_value::<Topology>(toml::from_str(text).unwrap()).unwrap_err();
         assert!(from_json.to_string().contains(part), "{from_json}");
     }
+}
+
+#[test]
+fn options_are_read_from_a_document() {
+    let options: SourceOptions = toml::from_str("group = 'billing'\nbody.field = 'payload'").unwrap();
+    let body = windlass::source::Body::Field("payload".into());
+    assert_eq!(options, SourceOptions::default().with_group("billing").with_body(body));
+    let error = options.refuse_beyond(&SourceOptions::default()).unwrap_err();
+    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("`group`"), "{error}");
 }
