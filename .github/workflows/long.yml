@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulation, planted, ledgers, brokers, package, release, registry, drills, platforms, versions]
+        part: [simulation, planted, ledgers, brokers, tools, package, release, registry, drills, platforms, versions]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     steps:

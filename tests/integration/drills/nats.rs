@@ -12,7 +12,7 @@ drills! {
     "NATS", logs;
     long late_start "the service starts before its broker" => alone(async |node, url| server::late_start(node, url, logs).await);
     long early_start "the service starts while the cluster elects its leaders" => start_early(logs);
-    short restart "the server crashes and restarts" => alone(async |node, url| server::restart(node, url, logs, Load::Busy).await);
+    long restart "the server crashes and restarts" => alone(async |node, url| server::restart(node, url, logs, Load::Busy).await);
     long idle_restart "the same, while idle" => alone(async |node, url| server::restart(node, url, logs, Load::Idle).await);
     long freeze "the server freezes" => alone(async |node, url| server::freeze(node, url, logs).await);
     long blackout "all nodes crash and restart" => crash_all(logs);

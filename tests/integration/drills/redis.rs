@@ -30,9 +30,9 @@ macro_rules! on_redis {
             crate::table::drills! {
                 $broker, $logs;
                 long late_start "the service starts before its broker" => DRIVER.alone(async |node, url| server::late_start(node, url, $logs).await);
-                short loading "the service starts while Redis loads its data" => DRIVER.start_while_loading($logs);
+                long loading "the service starts while Redis loads its data" => DRIVER.start_while_loading($logs);
                 long busy_script "the service starts while a script blocks Redis" => DRIVER.start_while_busy($logs);
-                short restart "the server crashes and restarts" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Busy).await);
+                long restart "the server crashes and restarts" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Busy).await);
                 long idle_restart "the same, while idle" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Idle).await);
                 long freeze "the server freezes" => DRIVER.alone(async |node, url| server::freeze(node, url, $logs).await);
                 long killed_primary "the primary dies, and a replica takes over" => DRIVER.kill_watched_primary($logs);
@@ -53,7 +53,7 @@ macro_rules! on_redis {
                 long moved_slot "the slot of the queue moves" => DRIVER.move_slot($logs, Busy);
                 long idle_moved_slot "the slot of the queue moves, while idle" => DRIVER.move_slot($logs, Idle);
                 long full_disk "the disk is full" => DRIVER.fill_disk($logs);
-                short memory_limit "the memory is full" => DRIVER.fill_memory($logs);
+                long memory_limit "the memory is full" => DRIVER.fill_memory($logs);
                 long clock_jump "the server's clock jumps forward" => DRIVER.jump_clock($logs);
                 long permission "a permission goes and returns" => DRIVER.revoke($logs);
                 long recreated "the queue is deleted and created again" => DRIVER.recreate($logs);

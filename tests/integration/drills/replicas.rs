@@ -25,9 +25,10 @@ use crate::support::{is_empty, until};
 const MOST_CRASHES: usize = 25;
 
 macro_rules! replica_drills {
-    ($($broker:ident),+) => {$(
+    ($($broker:ident $(#[$slow:meta])?),+) => {$(
         mod $broker {
             #[tokio::test]
+            $(#[$slow])?
             async fn short() {
                 super::short(&super::Site::$broker().await).await;
             }
@@ -41,7 +42,18 @@ macro_rules! replica_drills {
     )+};
 }
 
-replica_drills!(amqp10, bullmq, kafka, nats, postgres, rabbitmq_classic, rabbitmq_quorum, redis, sqlite, sqs);
+replica_drills!(
+    postgres,
+    rabbitmq_classic,
+    rabbitmq_quorum,
+    sqlite,
+    amqp10 #[ignore = "slow; see `tests/run drills`"],
+    bullmq #[ignore = "slow; see `tests/run drills`"],
+    kafka #[ignore = "slow; see `tests/run drills`"],
+    nats #[ignore = "slow; see `tests/run drills`"],
+    redis #[ignore = "slow; see `tests/run drills`"],
+    sqs #[ignore = "slow; see `tests/run drills`"]
+);
 
 async fn short(site: &Site) {
     let mut fleet = Fleet::start(site).await;

@@ -22,13 +22,13 @@ use crate::table::drills;
 drills! {
     "SQS", logs;
     long late_start "the service starts before its broker" => start_late(logs);
-    short restart "the server crashes and restarts" => disconnect(logs, Load::Busy);
+    long restart "the server crashes and restarts" => disconnect(logs, Load::Busy);
     long idle_restart "the same, while idle" => disconnect(logs, Load::Idle);
     long freeze "the server freezes" => freeze_server(logs);
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
     long recreated "the queue is deleted and created again" => recreate(logs);
-    short throttled "all requests are throttled" => throttle(logs);
+    long throttled "all requests are throttled" => throttle(logs);
     long internal_errors "all requests fail with an internal error" => fail(logs, 500, "InternalError");
     long lost_replies "every third request fails after it took effect" => go_on(logs, lose_replies());
     long partial_batches "parts of batches fail" => go_on(logs, fail_entries());

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 /// Creates a test for each event of a broker. An expression gets the logs, and returns the text of its cell.
 ///
-/// `short` drills are a part of `tests/run`, and `long` ones of `tests/run drills`.
+/// `short` drills are a part of `tests/run`, and `long` ones of `tests/run drills`. Only RabbitMQ, PostgreSQL and SQLite
+/// have short ones.
 macro_rules! drills {
     ($broker:literal, $logs:ident; $($length:ident $name:ident $event:literal => $drill:expr;)+) => {
         pub(crate) const CELLS: &[(&str, &str)] = &[$(($event, $broker)),+];

@@ -7,11 +7,11 @@ use windlass::Message;
 use windlass::source::Cause;
 
 use crate::program::{Program, Ran, finish};
-use crate::sites::{Site, numbered, on_each_broker};
+use crate::sites::{Site, numbered, tool_on_each_broker};
 use crate::support::rabbit::Node;
 use crate::support::{Direction, Proxy, bounded, receive, until};
 
-on_each_broker!(messages_that_arrive_during_a_question_stay_or_are_reported);
+tool_on_each_broker!(messages_that_arrive_during_a_question_stay_or_are_reported);
 
 /// Starts a command, and confirms its question after `meanwhile`.
 async fn confirm_after(

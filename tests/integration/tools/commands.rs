@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use windlass::Message;
 use windlass::source::Cause;
 
-use crate::sites::{Site, numbered, on_each_broker};
+use crate::sites::{Site, numbered, tool_on_each_broker};
 use crate::support::{ledger, until_some};
 use crate::web::Web;
 
-on_each_broker!(
+tool_on_each_broker!(
     list_summary_and_purge_agree_behind_many_dead_letters,
     dead_letters_are_found_exported_and_redriven,
     messages_are_published_counted_and_moved,

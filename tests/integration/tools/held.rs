@@ -3,10 +3,10 @@
 use windlass::source::Cause;
 
 use crate::program::Program;
-use crate::sites::{Site, numbered, on_each_broker};
+use crate::sites::{Site, numbered, tool_on_each_broker};
 use crate::support::receive;
 
-on_each_broker!(held_dead_letters_count_and_an_export_has_them_or_says_so);
+tool_on_each_broker!(held_dead_letters_count_and_an_export_has_them_or_says_so);
 
 async fn held_dead_letters_count_and_an_export_has_them_or_says_so(site: Site) {
     site.fail("held", numbered(6), |_| Cause::new("terminal")).await;

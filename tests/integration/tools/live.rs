@@ -11,17 +11,17 @@ use windlass::overview::{Overview, QueueMetrics};
 use windlass::source::{Cause, DeadLetter, Health, Nack};
 use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
-use crate::sites::{Site, numbered, on_each_broker};
+use crate::sites::{Site, numbered, on_each_broker, tool_on_each_broker};
 use crate::support::{bounded, receive, until};
 use crate::web::Web;
 
-on_each_broker!(
+tool_on_each_broker!(
     waiting_messages_are_listed_and_repaired_or_the_command_is_refused,
     a_dead_letter_is_edited_and_sent_again,
     the_tools_name_the_system_and_list_the_messages_in_flight_where_the_broker_knows_them,
     a_due_retry_without_a_consumer_is_in_the_backlog,
-    a_consumer_reports_the_wait_and_the_broker_its_health,
 );
+on_each_broker!(a_consumer_reports_the_wait_and_the_broker_its_health);
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -1,4 +1,4 @@
-//! Tests of the program `windlass`, of the dashboard and of consumers, on each broker and in a browser.
+//! Tests of the CLI, the dashboard, the metrics and consumers, on each broker and in a browser.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 

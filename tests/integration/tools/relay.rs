@@ -6,13 +6,13 @@ use windlass::outbox::{Destination, Outbox, Row};
 use windlass::rabbitmq::Properties;
 
 use crate::program::{Program, finish, terminate};
-use crate::sites::{Site, on_each_broker};
+use crate::sites::{Site, tool_on_each_broker};
 use crate::support::sqlite::File;
 use crate::support::{bounded, is_empty, receive, until};
 
 const OUTBOX: Outbox = Outbox::new("outbox");
 
-on_each_broker!(the_messages_of_an_outbox_arrive_with_their_ids);
+tool_on_each_broker!(the_messages_of_an_outbox_arrive_with_their_ids);
 
 /// Stores the rows in a new file, and runs the relay until they have left. Returns its JSON.
 async fn relay(rows: impl IntoIterator<Item = Row>, to: &Site) -> serde_json::Value {

@@ -30,6 +30,23 @@ macro_rules! on_each_broker {
 }
 pub(crate) use on_each_broker;
 
+/// Like [`on_each_broker`], for the cases of a tool. `tests/run` leaves `other_brokers` to `tests/run long tools`.
+macro_rules! tool_on_each_broker {
+    ($($case:ident),+ $(,)?) => {
+        $(mod $case {
+            crate::sites::on_each_broker!(@ $case: rabbitmq, postgres, sqlite);
+
+            // The tests in `other_brokers` find their case in this module.
+            use super::$case;
+
+            mod other_brokers {
+                crate::sites::on_each_broker!(@ $case: amqp10, redis, bullmq, nats, sqs, kafka);
+            }
+        })+
+    };
+}
+pub(crate) use tool_on_each_broker;
+
 pub(crate) struct Site {
     pub(crate) url: String,
     pub(crate) broker: Broker,

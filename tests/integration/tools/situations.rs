@@ -17,7 +17,7 @@ use windlass::overview::{QueueMetrics, QueueStatus};
 use self::alerts::Recording;
 use self::scene::Scene;
 use self::table::Situation;
-use crate::sites::{Site, on_each_broker};
+use crate::sites::{Site, tool_on_each_broker};
 use crate::support::LIMIT;
 
 const BROKERS: [&str; 9] =
@@ -52,7 +52,7 @@ async fn the_verdicts_and_the_alerts_of_25_minutes_are_right() {
     }
 }
 
-on_each_broker!(the_counts_and_the_rates_are_right);
+tool_on_each_broker!(the_counts_and_the_rates_are_right);
 
 async fn the_counts_and_the_rates_are_right(site: Site) {
     watch_until(&site, |situation, name, status| situation.has_right_numbers(name, status)).await;

@@ -9,12 +9,12 @@ use windlass::overview::Overview;
 use windlass::source::Cause;
 use windlass::{Broker, Message};
 
-use crate::sites::{Site, numbered, on_each_broker};
+use crate::sites::{Site, numbered, tool_on_each_broker};
 use crate::support::rabbit::{QueueType, Raw};
 use crate::support::{receive, serve};
 use crate::web::Web;
 
-on_each_broker!(dead_letters_and_waiting_messages_are_viewed_and_repaired);
+tool_on_each_broker!(dead_letters_and_waiting_messages_are_viewed_and_repaired);
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
