@@ -14,7 +14,7 @@ use tokio::process::Command;
 use windlass::clock::{Clock, SystemClock, within};
 
 use crate::progress::Progress;
-use crate::report::Test;
+use crate::report::Run;
 use crate::servers::Variable;
 
 pub(crate) struct Binary {
@@ -45,13 +45,13 @@ impl Binary {
         })
     }
 
-    /// Returns the result of each test. Kills the binary if it reports nothing for `silence_limit`.
+    /// Returns its time and the result of each test. Kills the binary if it reports nothing for `silence_limit`.
     pub(crate) async fn run(
         &self,
         arguments: &[String],
         servers: Option<Variable>,
         silence_limit: Duration,
-    ) -> Result<Vec<Test>> {
+    ) -> Result<Run> {
         let start = SystemClock.now();
         let mut child = self.command(arguments).envs(servers).spawn()?;
         // The error output comes first, because a test says there that it is skipped, and then ends.
@@ -71,8 +71,9 @@ impl Binary {
             }
         }
         let tests = progress.end(child.wait().await?);
-        println!("{}: {} tests in {:.0?}", self.name, tests.len(), SystemClock.now() - start);
-        Ok(tests)
+        let time = SystemClock.now() - start;
+        println!("{}: {} tests in {time:.0?}", self.name, tests.len());
+        Ok(Run { binary: self.name.clone(), time, tests })
     }
 
     fn command(&self, arguments: &[String]) -> Command {

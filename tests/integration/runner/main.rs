@@ -48,7 +48,7 @@ async fn main() -> Result<ExitCode> {
         let run = binary.run(&arguments, servers.start().await, silence_limit);
         run.await.with_context(|| format!("cannot run the tests of `{}`", binary.name))
     });
-    let report = Report(runs.buffer_unordered(at_once).try_concat().await?);
+    let report = Report(runs.buffer_unordered(at_once).try_collect().await?);
     print!("{report}");
     Ok(if report.is_success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -99,9 +99,10 @@ impl<'a> Progress<'a> {
 mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::ExitStatus;
+    use std::time::Duration;
 
     use super::Progress;
-    use crate::report::Report;
+    use crate::report::{Report, Run};
 
     const PASSED: &str = r#""name": "quick", "event": "ok", "exec_time": 0.5"#;
     const KILLED: i32 = 9;
@@ -114,7 +115,14 @@ mod tests {
                 false => progress.read(event),
             }
         }
-        Report(progress.end(ExitStatus::from_raw(status)))
+        let tests = progress.end(ExitStatus::from_raw(status));
+        Report(vec![Run { binary: "redis".into(), time: Duration::from_secs(90), tests }])
+    }
+
+    #[test]
+    fn the_summary_has_the_time_of_each_binary() {
+        let report = report(&[PASSED, PASSED], 0);
+        assert!(report.to_string().contains("\n  90.0 s  redis, 2 tests\n"), "{report}");
     }
 
     #[test]

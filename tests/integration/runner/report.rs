@@ -1,6 +1,8 @@
-//! Prints the result of each test, and a summary with the failures and the slowest tests.
+//! Prints the result of each test, and a summary with the failures, the time of each binary and the slowest tests.
 
+use std::cmp::Reverse;
 use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
 
 /// The number of slow tests in the summary, and of lines for each failure.
 const SHOWN: usize = 10;
@@ -36,7 +38,14 @@ impl Display for Test {
     }
 }
 
-pub(crate) struct Report(pub(crate) Vec<Test>);
+/// The results of one test binary.
+pub(crate) struct Run {
+    pub(crate) binary: String,
+    pub(crate) time: Duration,
+    pub(crate) tests: Vec<Test>,
+}
+
+pub(crate) struct Report(pub(crate) Vec<Run>);
 
 impl Report {
     /// Returns false also if no test has run, so that a wrong filter is noticed.
@@ -44,12 +53,16 @@ impl Report {
         self.passed() > 0 && self.failures().count() == 0
     }
 
+    fn tests(&self) -> impl Iterator<Item = &Test> {
+        self.0.iter().flat_map(|run| &run.tests)
+    }
+
     fn passed(&self) -> usize {
-        self.0.iter().filter(|test| matches!(test.outcome, Outcome::Passed)).count()
+        self.tests().filter(|test| matches!(test.outcome, Outcome::Passed)).count()
     }
 
     fn failures(&self) -> impl Iterator<Item = &Test> {
-        self.0.iter().filter(|test| test.has_failed())
+        self.tests().filter(|test| test.has_failed())
     }
 }
 
@@ -62,7 +75,13 @@ impl Display for Report {
                 writeln!(f, "{line:.400}")?;
             }
         }
-        let mut slowest = Vec::from_iter(self.0.iter().filter(|test| test.seconds > 0.0));
+        let mut runs = Vec::from_iter(&self.0);
+        runs.sort_by_key(|run| Reverse(run.time));
+        writeln!(f, "The time of each binary:")?;
+        for Run { binary, time, tests } in runs {
+            writeln!(f, "{:6.1} s  {binary}, {} tests", time.as_secs_f64(), tests.len())?;
+        }
+        let mut slowest = Vec::from_iter(self.tests().filter(|test| test.seconds > 0.0));
         slowest.sort_by(|one, other| other.seconds.total_cmp(&one.seconds));
         match slowest.is_empty() {
             true => writeln!(f, "No test has run. Check the filter; a slow test also needs `--ignored`.")?,
@@ -73,6 +92,6 @@ impl Display for Report {
         }
         let passed = self.passed();
         let failed = self.failures().count();
-        writeln!(f, "{passed} passed, {failed} failed, {} skipped", self.0.len() - passed - failed)
+        writeln!(f, "{passed} passed, {failed} failed, {} skipped", self.tests().count() - passed - failed)
     }
 }
