@@ -1,0 +1,36 @@
+//! Tests of consumers and streams, in memory.
+
+mod batches;
+mod decisions;
+mod exits;
+mod expiry;
+mod failing_keys;
+mod first_program;
+mod giving_up;
+mod idle;
+mod jitter;
+mod keys;
+mod lifecycle;
+mod limits;
+mod logs;
+mod long_retries;
+mod losses;
+mod ordered_queues;
+mod ordered_streams;
+mod outages;
+mod panics;
+mod private_payloads;
+mod quick_calls;
+mod quiet_and_loud;
+mod quotas;
+mod restarts;
+mod retries_in_place;
+mod settling;
+mod shared_limit;
+mod sharing;
+mod slow_jobs;
+mod stalls;
+mod stopping;
+mod stored;
+mod stream;
+mod warnings;
