@@ -2,21 +2,13 @@
 
 // rustdoc lists the `impl Broker` blocks in the order of these modules: first those for services, then those for tools.
 mod basics;
-mod declaring;
-mod health;
-mod keyed;
-mod once;
 mod publishing;
 mod queues;
-mod replies;
 mod routing;
 mod shared_limit;
-mod topics;
 
 pub(crate) mod backend;
-mod compression;
 mod inspection;
-mod migration;
 #[cfg(feature = "schedule")]
 pub(crate) mod schedules;
 mod sources;
@@ -34,10 +26,10 @@ use tracing::{Instrument, Span};
 
 pub use basics::QueueStats;
 pub use inspection::Copying;
-pub use migration::Migration;
-pub use once::{Once, Published};
 pub(crate) use publishing::Admission;
+pub use publishing::{Once, Published};
 pub(crate) use queues::Deploy;
+pub use queues::Migration;
 pub use queues::{ListedQueue, QueueNames};
 pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{LimitObstacle, Permits};

@@ -81,7 +81,7 @@ pub use crate::broker::backend::{
     Registration, Remark, Reservation, Retries, RetryPlace, RetryingKey, Routed, Schedule, StorageKey,
     Survey, Tools, Totals, View, Visitor,
 };
-pub use crate::message::priority::PriorityScale;
+pub use crate::message::scheduling::PriorityScale;
 pub use crate::source::destination::Destination;
 pub use crate::source::retry_limits::RetryLimits;
 

@@ -3,26 +3,12 @@
 #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(unreachable_pub))]
 pub(crate) mod amqp;
 mod conversions;
-mod crashes;
-mod expiration;
-mod forwarded;
 mod headers;
 mod id;
-mod jitter;
-mod key;
-mod lasting_name;
-mod latest;
-pub(crate) mod overtaking;
-pub(crate) mod priority;
-mod random_id;
 mod recent;
-mod requests;
-mod retention;
-mod returns;
 mod route;
-mod tick;
+pub(crate) mod scheduling;
 pub(crate) mod trace;
-mod waiting;
 
 use std::any::Any;
 use std::fmt;
@@ -33,11 +19,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use uuid::Uuid;
 
-use self::crashes::CrashFacts;
-use self::id::IdOrigin;
-use self::jitter::JitterSeed;
-use self::random_id::Id;
+use self::id::{Id, IdOrigin, JitterSeed};
 use crate::clock::backoff::RetryRule;
+use crate::error::text::shorten;
 
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;
@@ -46,15 +30,15 @@ pub use trace::TraceParent;
 #[doc(hidden)]
 pub use trace::{Propagation, RawContext};
 
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-pub(crate) use expiration::limit_deadline;
-pub(crate) use expiration::{cannot_expire, refuse_expiration, withheld_expiration};
-pub(crate) use forwarded::Digest;
+pub(crate) use amqp::{DIRECT_REPLY_TO, is_reply_address, split_reply_address};
+pub(crate) use id::Digest;
 pub(crate) use id::Identity;
-pub(crate) use priority::PriorityScale;
-pub(crate) use random_id::RandomIds;
+pub(crate) use id::RandomIds;
 pub(crate) use recent::RecentMessages;
-pub(crate) use requests::{DIRECT_REPLY_TO, is_reply_address, split_reply_address};
+pub(crate) use scheduling::PriorityScale;
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) use scheduling::limit_deadline;
+pub(crate) use scheduling::{cannot_expire, refuse_expiration, withheld_expiration};
 
 /// A message: its id, body, headers and properties, and how it was delivered.
 ///
@@ -496,6 +480,197 @@ impl fmt::Debug for Message {
             .field("headers", &self.headers().names().collect::<Vec<_>>())
             .field("attempt", &self.attempt)
             .finish_non_exhaustive()
+    }
+}
+
+// JOINED: The facts that a source adds to the broker's count of unsettled deliveries. They hold for one delivery.
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CrashFacts {
+    /// The connections that the source has lost recently. Each can have ended one delivery of this message.
+    pub(crate) lost_connections: u16,
+    /// True if a crash may have ended an earlier delivery, and the queue cannot count that.
+    pub(crate) is_uncounted: bool,
+    /// True if the source has prefetched a [prime suspect](Message::is_prime_suspect) behind this message.
+    pub(crate) precedes_prime_suspect: bool,
+}
+
+impl Message {
+    /// The number of crashes from which a message may be killing the process.
+    pub(crate) const SUSPICIOUS: u32 = 10;
+
+    /// The number of crashes from which each further one must be the message's own, because a few more dead-letter it.
+    pub(crate) const PRIME_SUSPECT: u32 = 15;
+
+    pub(crate) fn crash_facts(&self) -> CrashFacts {
+        self.crash_facts
+    }
+
+    pub(crate) fn crash_facts_mut(&mut self) -> &mut CrashFacts {
+        &mut self.crash_facts
+    }
+
+    /// Returns the number of unsettled deliveries that the lost connections of its source do not explain.
+    pub(crate) fn crashes(&self) -> u32 {
+        self.unsettled_deliveries.saturating_sub(self.crash_facts.lost_connections.into())
+    }
+
+    pub(crate) fn is_prime_suspect(&self) -> bool {
+        self.crashes() >= Self::PRIME_SUSPECT
+    }
+}
+
+// JOINED: Shows whether a message has returned to its queue before, so that a loop does not end at it for ever.
+// JOINED:
+// JOINED: RabbitMQ and BullMQ know that by themselves. On PostgreSQL, SQLite and Redis, the requeue of a dropped message stores
+// JOINED: `dropped` as its [last error](Message::last_error), which earlier versions know, too.
+
+impl Message {
+    /// The code of the cause with which a stream requeues or postpones a dropped message.
+    pub(crate) const DROPPED: &str = "dropped";
+
+    /// Returns true for a retry, and for a message that the broker is known to have delivered before.
+    ///
+    /// This is only a hint. On RabbitMQ, it is also true for a message that was prefetched, and reached no handler. It can be
+    /// false after a requeue on other brokers, and after a postponement. Count failures with [`attempt`](Self::attempt), and
+    /// skip duplicates with an [inbox](crate::inbox).
+    #[doc(alias("is_redelivered"))]
+    pub fn redelivered(&self) -> bool {
+        self.attempt > 1 || self.has_returned()
+    }
+
+    /// Returns true if the broker is known to have delivered this attempt before.
+    pub(crate) fn has_returned(&self) -> bool {
+        self.unsettled_deliveries > 0 || self.was_put_back || self.returns() > Some(0)
+    }
+
+    pub(crate) fn put_back(self) -> Self {
+        Self { was_put_back: true, ..self }
+    }
+
+    /// Returns the number of earlier deliveries that a quorum queue shows from RabbitMQ 4.3 on, or 0.
+    pub(crate) fn acquired_count(&self) -> i64 {
+        self.headers().get("x-acquired-count").and_then(|count| count.as_i64()).unwrap_or(0)
+    }
+
+    /// Returns the number of earlier returns, as far as they are known. `None` if the broker shows none at all.
+    pub(crate) fn returns(&self) -> Option<u32> {
+        let is_marked = self.last_error().is_some_and(|error| error.split(':').next() == Some(Self::DROPPED));
+        self.returns.map(|counted| counted.max(is_marked.into()).into())
+    }
+
+    /// Sets the broker's own count. A driver that stores the mark instead passes 0.
+    pub(crate) fn with_returns(self, count: u32) -> Self {
+        Self { returns: Some(count.try_into().unwrap_or(u8::MAX)), ..self }
+    }
+
+    pub(crate) fn marked_as_dropped(self) -> Self {
+        self.with_last_error(Self::DROPPED.to_owned())
+    }
+}
+
+// JOINED: The age at which a broker deletes a message, whether or not it was handled.
+
+impl Message {
+    /// Returns the time for which the broker keeps this message, from [`ready_at`](Self::ready_at) on. A retry does not
+    /// start it again.
+    pub(crate) fn retention(&self) -> Option<Duration> {
+        self.retention.map(|millis| Duration::from_millis(millis.get()))
+    }
+
+    /// Returns the time at which the broker deletes this message. `None` if it never does, or if the time is unknown.
+    pub(crate) fn deleted_at(&self) -> Option<SystemTime> {
+        let retention = self.retention()?;
+        self.ready_at()?.checked_add(retention)
+    }
+
+    #[cfg(any(test, feature = "amqp10", feature = "nats", feature = "sqs"))]
+    pub(crate) fn with_retention(self, retention: Option<Duration>) -> Self {
+        let millis = retention.and_then(|retention| u64::try_from(retention.as_millis().max(1)).ok());
+        Self { retention: millis.and_then(std::num::NonZeroU64::new), ..self }
+    }
+}
+
+// JOINED: The time from which a stored message is ready, and the error and the retry for which it waits.
+// JOINED:
+// JOINED: Only brokers that list delayed messages store the error. It is a header there, which neither a handler nor a listing sees.
+
+/// The length at which the error is cut. A retry must fit wherever a dead letter does.
+const MAX_ERROR_CHARACTERS: usize = 250;
+
+impl Message {
+    pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+
+    /// The header with the time at which a retry is due that a consumer has returned to its queue, in Unix milliseconds.
+    const RETRY_AT: &str = "windlass-retry-at";
+
+    /// Returns the time of the publish or the end of the last delay, if the broker reports it.
+    pub(crate) fn ready_at(&self) -> Option<SystemTime> {
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.ready_at?.get()))
+    }
+
+    /// Sets the time of the publish, or the end of the last delay. For authors of a driver: a
+    /// [list](crate::live::WaitingMessage::due_at) of delayed messages shows it.
+    #[must_use]
+    pub fn with_ready_at(self, time: Option<SystemTime>) -> Self {
+        let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        self.with_ready_at_millis(since_epoch.and_then(|time| time.as_millis().try_into().ok()))
+    }
+
+    /// Takes milliseconds since the Unix epoch.
+    pub(crate) fn with_ready_at_millis(self, millis: Option<u64>) -> Self {
+        Self { ready_at: millis.and_then(NonZeroU64::new), ..self }
+    }
+
+    /// Returns the value of the header [`RETRY_AT`](Self::RETRY_AT). A first attempt ignores it, because a program that does
+    /// not know the header can copy it.
+    #[inline]
+    pub(crate) fn retry_at(&self) -> Option<u64> {
+        if self.attempt == 1 {
+            return None;
+        }
+        self.headers().get(Self::RETRY_AT)?.as_i64()?.try_into().ok()
+    }
+
+    pub(crate) fn with_retry_at(self, millis: u64) -> Self {
+        self.with_header(Self::RETRY_AT, i64::try_from(millis).unwrap_or(i64::MAX))
+    }
+
+    /// Undoes [`with_retry_at`](Self::with_retry_at), and returns its time.
+    #[inline]
+    pub(crate) fn take_retry_at(&mut self) -> Option<u64> {
+        let millis = self.retry_at()?;
+        *self = self.clone().edit(|content| drop(content.headers.remove(Self::RETRY_AT)));
+        Some(millis)
+    }
+
+    /// Returns the cause of the last retry or postponement.
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.content.last_error.as_deref()
+    }
+
+    pub(crate) fn with_last_error(self, error: String) -> Self {
+        let error = shorten(&error, MAX_ERROR_CHARACTERS);
+        self.edit(|content| content.last_error = Some(error.into()))
+    }
+
+    /// Returns the message in the form in which a retry is stored.
+    #[cfg(any(feature = "kafka", feature = "postgres", feature = "redis", feature = "sqlite"))]
+    pub(crate) fn with_error_header(&self) -> Self {
+        self.last_error()
+            .into_iter()
+            .fold(self.clone(), |copy, error| copy.with_header(Self::LAST_ERROR, error))
+    }
+
+    /// Undoes [`with_error_header`](Self::with_error_header).
+    pub(crate) fn without_error_header(self) -> Self {
+        if self.headers().get(Self::LAST_ERROR).is_none() {
+            return self;
+        }
+        self.edit(|content| {
+            let error = content.headers.remove(Self::LAST_ERROR);
+            content.last_error = error.as_ref().and_then(HeaderValue::as_str).map(Into::into);
+        })
     }
 }
 

@@ -6,12 +6,13 @@ use std::time::Duration;
 use super::backend::Publish;
 use super::queues::CREATE;
 use super::{Broker, name_queue};
+use crate::clock::within;
 use crate::codec::Codec;
 use crate::codec::queue::{Queue, check_name};
-use crate::error::Result;
+use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::source::{MessageSource, SourceOptions};
+use crate::source::{Health, MessageSource, SourceOptions};
 
 /// The number of messages in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -175,6 +176,50 @@ impl Broker {
             let closed = self.0.sources.close().await;
             self.0.backend.close().await;
             closed
+        })
+    }
+}
+
+// JOINED: Checks that the broker answers.
+
+const LIMIT: Duration = Duration::from_secs(3);
+
+/// # Health checks
+impl Broker {
+    /// Asks the broker if it is up, for the readiness probe of a service that only publishes. Waits at most 3 s.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::source::Health;
+    ///
+    /// let broker = windlass::open("memory:").await?;
+    /// assert_eq!(broker.health().await, Health::Ready);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// Each call sends one small request, and connects again if necessary. It publishes nothing, and needs no queue and no
+    /// permission. So a publish can still be refused, for example by a full queue.
+    ///
+    /// The broker is also `NotReady` if PostgreSQL is read-only, or RabbitMQ has blocked publishers because of an alarm.
+    #[doc(alias("ping"))]
+    pub async fn health(&self) -> Health {
+        self.health_boxed().await
+    }
+
+    #[inline(never)]
+    fn health_boxed(&self) -> Precompiled<'_, Health> {
+        Box::pin(async move {
+            let ping = self.call("check health", |backend| backend.ping());
+            match within(&*self.clock(), LIMIT, ping).await {
+                Some(Ok(())) => Health::Ready,
+                Some(Err(error)) if error.kind() == ErrorKind::Closed => Health::Closed,
+                Some(Err(error)) => Health::NotReady { reason: Chain(&error).to_string() },
+                None => Health::NotReady {
+                    reason: format!("the broker did not respond within {} s", LIMIT.as_secs()),
+                },
+            }
         })
     }
 }

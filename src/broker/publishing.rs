@@ -1,6 +1,7 @@
 //! Publishes many messages with one call.
 
 use std::collections::VecDeque;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -9,12 +10,17 @@ use futures::stream::{self, FusedStream, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::task::coop::{poll_proceed, unconstrained};
 
-use super::Broker;
-use crate::error::Result;
+use super::backend::PublishOnce;
+use super::{Broker, name_queue};
+use crate::clock::LONGEST_WAIT;
+use crate::codec::compression::{MAX_BYTES, encoding_header};
+use crate::codec::queue::check_name;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, RandomIds};
+use crate::network::connection::Compression;
 
 /// The size of the unconfirmed messages at which no further one starts.
-const MAX_BYTES: usize = 16 << 20;
+const MAX_UNCONFIRMED_BYTES: usize = 16 << 20;
 
 /// The number and the size of the messages that are read before they are sent.
 ///
@@ -167,7 +173,8 @@ impl<'a> Admission<'a> {
     }
 
     fn has_room(&self) -> bool {
-        self.count == 0 || !self.is_serial && self.count < self.max_count && self.bytes < MAX_BYTES
+        self.count == 0
+            || !self.is_serial && self.count < self.max_count && self.bytes < MAX_UNCONFIRMED_BYTES
     }
 
     /// Counts a message and returns its size, unless it takes another way than those that are unconfirmed.
@@ -191,5 +198,211 @@ impl<'a> Admission<'a> {
         if size < self.serial_size {
             self.is_serial = false;
         }
+    }
+}
+
+// JOINED: Publishes a message unless its key was used a short time ago.
+
+/// The longest key in bytes. With the name of its queue, it fits into an index of PostgreSQL.
+const LONGEST_KEY: usize = 1_024;
+
+/// The key and the window for [`Broker::publish_once`], and an optional delay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Once {
+    key: String,
+    window: Duration,
+    delay: Duration,
+}
+
+impl Once {
+    /// Creates a key that a queue remembers for `window`, from the first publish on.
+    pub fn new(key: impl Into<String>, window: Duration) -> Self {
+        Self { key: key.into(), window, delay: Duration::ZERO }
+    }
+
+    /// Delivers the message after a delay, as [`Broker::publish_after`] does. Default: none.
+    ///
+    /// The window still starts with the publish. So choose one that is longer than the delay, or a second message can
+    /// join the one that waits.
+    pub fn with_delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Returns the key.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the time for which the queue remembers the key.
+    pub fn window(&self) -> Duration {
+        self.window
+    }
+
+    /// Returns the delay of the message, or zero if it has none.
+    pub fn delay(&self) -> Duration {
+        self.delay
+    }
+
+    /// Applies the limits that all brokers share, so that a key from a test also works in production.
+    fn check(&self) -> Result<()> {
+        let text = if !(1..=LONGEST_KEY).contains(&self.key.len()) {
+            format!(
+                "the deduplication key has {} bytes; use 1 to {LONGEST_KEY} bytes, such as an id or a hash",
+                self.key.len()
+            )
+        } else if self.key.contains('\0') {
+            "the deduplication key contains a NUL character, which databases cannot store as text; remove or \
+             encode it"
+                .to_owned()
+        } else if !(Duration::from_millis(1)..=LONGEST_WAIT).contains(&self.window) {
+            format!("the deduplication window of {:?} is out of range; use 1 ms to 30 years", self.window)
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
+    }
+}
+
+/// The result of [`Broker::publish_once`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Published {
+    /// The message was published, and the window of its key has started.
+    New,
+    /// The message was dropped, because an earlier one had the same key.
+    Duplicate,
+    /// The broker has published the message or dropped it as a duplicate, and does not report which. SQS does this.
+    Unknown,
+}
+
+/// # Deduplication
+impl Broker {
+    /// Publishes a message, unless the queue has seen its key within the window of that key.
+    ///
+    /// Use it if a request can be repeated, or if several replicas publish the same job. Of concurrent calls with one
+    /// key, exactly one publishes its message.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use std::time::Duration;
+    /// use windlass::broker::{Once, Published};
+    ///
+    /// # let broker = windlass::open("memory:").await?;
+    /// # broker.create_queue("orders").await?;
+    /// let once = Once::new("order-7", Duration::from_hours(1));
+    /// assert_eq!(broker.publish_once("orders", "lamp", once.clone()).await?, Published::New);
+    /// assert_eq!(broker.publish_once("orders", "lamp", once).await?, Published::Duplicate);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The key stays for its window, also after the message was consumed, and a duplicate does not extend the window.
+    /// Each queue has its own keys, which are deleted with it. The key is no part of the message, so a retry, a dead
+    /// letter, a redrive or a move is never dropped as a duplicate.
+    ///
+    /// The message can still be *delivered* twice, like any other. To handle it once, use an `inbox`.
+    ///
+    /// NATS and SQS have a fixed window. The [guide](crate::guide::reference::publishing#deduplication) compares the brokers.
+    ///
+    /// # Errors
+    ///
+    /// - The errors of [`publish`](Self::publish), and with a delay those of [`publish_after`](Self::publish_after). A
+    ///   message that was not published leaves its key free. After `Unconfirmed`, repeat the call with the same key.
+    /// - `Invalid` unless the key has 1 to 1,024 bytes without NUL, and the window lasts 1 ms to 30 years. Also `Invalid`
+    ///   if the broker has another fixed window.
+    /// - `Unsupported` on RabbitMQ, on Kafka and for standard queues of SQS. Also for a message with a key or a group
+    ///   on an SQS FIFO queue in high throughput mode.
+    pub async fn publish_once(
+        &self,
+        queue: &str,
+        message: impl Into<Message>,
+        once: Once,
+    ) -> Result<Published> {
+        check_name("publish", queue)?;
+        once.check().map_err(|error| error.with_context("queue", queue))?;
+        let backend = self.backend("publish")?;
+        let (facts, once) = (&self.0.facts, &once);
+        let publish = |message| {
+            (facts.check_window)(queue, once.window)?;
+            if once.delay.is_zero() {
+                facts.check_message(&message, "queue", queue)?;
+            } else {
+                facts.check_delayed(&message, queue, once.delay)?;
+            }
+            Ok(backend.publish_once(PublishOnce { queue, message, once }))
+        };
+        self.traced(queue, self.compress(message.into())?, publish).await.map_err(name_queue(queue))
+    }
+}
+
+// JOINED: Compresses the bodies of new messages, if the settings of the broker ask for it.
+
+/// The size up to which a body is not worth compressing.
+const MIN_BYTES: usize = 1_024;
+
+impl Broker {
+    /// Returns a broker that compresses, unless `compression` is `None`. Earlier clones do not change.
+    pub(crate) fn with_compression(self, compression: Compression) -> Self {
+        if compression == Compression::None { self } else { Self(self.0, compression) }
+    }
+
+    /// Returns the message to publish. A copy keeps its bytes, because other programs may read its queue.
+    pub(super) fn compress(&self, message: Message) -> Result<Message> {
+        let (compression, bytes) = (self.1, message.body().len());
+        // Consumers refuse a body that expands beyond their limit, but accept a plain one of that size.
+        if compression == Compression::None
+            || !(MIN_BYTES + 1..=MAX_BYTES).contains(&bytes)
+            || message.is_copy()
+            || has_encoding(&message)
+        {
+            return Ok(message);
+        }
+        let body = encode(compression, message.body()).map_err(|error| {
+            Error::new(ErrorKind::Other, "publish")
+                .with_message(format!(
+                    "failed to compress the body as `{}`, so the message was not published",
+                    compression.name()
+                ))
+                .with_source(error)
+        })?;
+        if (self.0.facts.stored_size)(body.len()) >= bytes {
+            return Ok(message);
+        }
+        // The encoders reserve room for the worst case, which a waiting message would keep.
+        Ok(message.with_body(body.into_boxed_slice()).with_content_encoding(compression.name()))
+    }
+}
+
+fn has_encoding(message: &Message) -> bool {
+    [message.content_encoding(), encoding_header(message)]
+        .iter()
+        .flatten()
+        .any(|label| !label.trim().is_empty())
+}
+
+#[cfg_attr(not(any(feature = "gzip", feature = "lz4", feature = "zstd")), allow(unused_variables))]
+fn encode(compression: Compression, plain: &[u8]) -> io::Result<Vec<u8>> {
+    #[cfg(feature = "gzip")]
+    fn read_all(mut encoder: impl io::Read) -> io::Result<Vec<u8>> {
+        let mut body = Vec::new();
+        encoder.read_to_end(&mut body).map(|_| body)
+    }
+
+    match compression {
+        #[cfg(feature = "gzip")]
+        Compression::Gzip => read_all(flate2::bufread::GzEncoder::new(plain, flate2::Compression::default())),
+        #[cfg(feature = "gzip")]
+        Compression::Deflate => {
+            read_all(flate2::bufread::ZlibEncoder::new(plain, flate2::Compression::default()))
+        }
+        #[cfg(feature = "zstd")]
+        Compression::Zstd => zstd::bulk::compress(plain, zstd::DEFAULT_COMPRESSION_LEVEL),
+        #[cfg(feature = "lz4")]
+        Compression::Lz4 => Ok(lz4_flex::block::compress_prepend_size(plain)),
+        // Connecting has refused an algorithm whose feature is off.
+        _ => Err(io::ErrorKind::Unsupported.into()),
     }
 }

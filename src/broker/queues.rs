@@ -1,13 +1,15 @@
 //! Creates several queues, with the help of a deployment if the connection has one, and deletes queues.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 use super::Broker;
 use super::backend::{Backend, Catalog, Part, Reach, Report, Visitor};
-use crate::codec::queue::{check_existing_name, check_name};
-use crate::error::{Error, Result};
+use super::topology::{DECLARE, Topology};
+use crate::codec::queue::{check_existing_name, check_name, is_dead_letter_queue};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::SourceOptions;
@@ -251,5 +253,209 @@ impl Broker {
             self.call("browse", |backend| backend.scan(view, visitor)).await?;
             Ok(messages)
         })
+    }
+}
+
+// JOINED: Creates and converts keyed queues.
+
+const CREATE_KEYED: &str = "create keyed queue";
+const CONVERT: &str = "convert queue";
+
+/// A broker counts the running messages of a key at each settlement, so their number needs a bound.
+const HIGHEST_LIMIT: u32 = 10_000;
+
+/// # Keyed queues
+impl Broker {
+    /// Creates a [keyed queue](crate::guide::ordering#keyed-queues) and its dead-letter queue. Succeeds if they exist.
+    ///
+    /// At most `max_per_key` messages with the same [key](crate::Message::with_key) are in flight at once, in all processes
+    /// together. A limit of 1 keeps the order of each key. A higher limit shares the workers among the keys.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::Message;
+    ///
+    /// let broker = windlass::open("memory:").await?;
+    /// broker.create_keyed_queue("bookings", 1).await?;
+    /// broker.publish("bookings", Message::new("deposit").with_key("account-7")).await?;
+    /// broker.publish("bookings", Message::new("withdraw").with_key("account-7")).await?;
+    ///
+    /// let source = broker.source("bookings").await?;
+    /// assert_eq!(source.receive_batch(10).await?.len(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// An existing queue keeps its limit, which an operator may have [changed](Self::convert_queue). A difference is logged.
+    ///
+    /// The broker records that the queue is keyed, so other processes need not make this call. On RabbitMQ and Kafka, the
+    /// consumer or the stream keeps the order, and a loop that calls [`receive`](crate::MessageSource::receive) must do that itself.
+    ///
+    /// # Errors
+    ///
+    /// - `Invalid` if the limit is not between 1 and 10,000, if you ask for order and the queue has a higher limit, or if a
+    ///   plain queue has this name. On Kafka, an existing topic becomes keyed instead.
+    /// - `Unsupported` on NATS, BullMQ, standard SQS queues and over `amqp10://`, for a limit above 1 on RabbitMQ, Kafka and
+    ///   SQS, and on PostgreSQL until [`migrate`](Self::migrate) has indexed a large table of an older schema.
+    pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
+        let wanted = check(CREATE_KEYED, queue, max_per_key)?;
+        self.check_new_name(CREATE_KEYED, queue)?;
+        let found = self.call(CREATE_KEYED, |backend| backend.create_keyed_queue(queue, wanted)).await?;
+        compare_limits(queue, found, wanted)
+    }
+
+    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::reference::ordering#convert-a-queue), changes
+    /// its limit, or with `None` converts it back to a plain queue.
+    ///
+    /// Publishers and consumers can keep running, but consumers get no new messages until the conversion has ended. If the
+    /// call is interrupted, nothing is lost: repeat it.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Invalid` for a limit that is not between 1 and 10,000. `Unsupported` except
+    /// on PostgreSQL, SQLite, Redis and in memory, and for a Redis stream that other groups read.
+    pub async fn convert_queue(&self, queue: &str, max_per_key: Option<usize>) -> Result<()> {
+        check_name(CONVERT, queue)?;
+        let limit = max_per_key.map(|limit| check(CONVERT, queue, limit)).transpose()?;
+        self.call(CONVERT, |backend| backend.convert_queue(queue, limit)).await
+    }
+
+    /// Returns true if a queue keeps the order of each key. The command that asks reports an error by itself.
+    pub(crate) async fn keeps_order(&self, queue: &str) -> bool {
+        matches!(self.call("find queue", |backend| backend.tools().max_per_key(queue)).await, Ok(Some(1)))
+    }
+}
+
+fn check(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32> {
+    check_name(operation, queue)?;
+    let text = match u32::try_from(max_per_key) {
+        _ if is_dead_letter_queue(queue) => {
+            format!(
+                "{queue:?} is a dead-letter queue, which cannot be keyed; use the name of the original \
+                 queue"
+            )
+        }
+        Ok(limit @ 1..=HIGHEST_LIMIT) => return Ok(limit),
+        _ => {
+            format!(
+                "`max_per_key` is {max_per_key}, which is out of range; use 1 for ordering, or up to \
+                 {HIGHEST_LIMIT} for fairness between keys"
+            )
+        }
+    };
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
+
+/// Refuses an existing queue that cannot keep the promise on which the program relies.
+fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
+    let cause = match found {
+        Some(found) if found == wanted => return Ok(()),
+        Some(found) if wanted > 1 => {
+            tracing::warn!(
+                target: "windlass::broker", queue, found, wanted,
+                "the queue already exists and keeps its `max_per_key` of {found:?}; to change it to \
+                 {wanted:?}, use `windlass convert` or `convert_queue`"
+            );
+            return Ok(());
+        }
+        Some(found) => {
+            format!("already exists with a `max_per_key` of {found}, so it does not guarantee ordering")
+        }
+        None => "already exists as a plain queue".to_owned(),
+    };
+    Err(Error::new(ErrorKind::Invalid, CREATE_KEYED).with_message(format!(
+        "queue {queue:?} {cause}; run `windlass convert {queue} --max-per-key {wanted}`, or use \
+         `convert_queue`"
+    )))
+}
+
+// JOINED: Declares a topology.
+
+/// # Topologies
+impl Broker {
+    /// Declares exchanges, queues and bindings. Succeeds if they exist already.
+    ///
+    /// Only [`QueueSpec::quorum`](crate::topology::QueueSpec::quorum) adds to what you describe: it has the settings and the
+    /// dead-letter queue of [`create_queue`](Self::create_queue).
+    ///
+    /// Only on RabbitMQ over `amqp://`, and in memory. The [`topology`](crate::topology) module has an example.
+    ///
+    /// After a lost connection, the topology is [declared again](crate::guide::topologies#after-a-lost-connection) before
+    /// sources resume. Further calls add to it, and [`unbind`](Self::unbind) and [`delete_queue`](Self::delete_queue)
+    /// remove from it.
+    ///
+    /// # Errors
+    ///
+    /// - `Invalid` for a name or a combination of settings that RabbitMQ never accepts, and for a misspelt argument
+    ///   such as `message-ttl`, which it would ignore. Nothing is declared then.
+    /// - `Refused` if an object exists with other settings, or if the user lacks a permission.
+    /// - `NotFound` if an end of a binding does not exist.
+    /// - `AlreadyClaimed` if another connection has an exclusive queue with the same name.
+    /// - `Unsupported` on other brokers.
+    ///
+    /// The call stops at the first error. Earlier objects stay, so call it again after the fix.
+    #[doc(alias(
+        "exchange_declare",
+        "queue_declare",
+        "exchange_bind",
+        "create_exchange",
+        "declare_topology"
+    ))]
+    pub async fn declare(&self, topology: &Topology) -> Result<()> {
+        topology.check()?;
+        self.call(DECLARE, |backend| backend.declare(topology)).await
+    }
+
+    /// Returns the virtual host in the URL of RabbitMQ, which is `/` if the URL has no path.
+    ///
+    /// `None` on other brokers, and if the broker was not opened by a URL.
+    #[doc(alias = "vhost")]
+    pub fn virtual_host(&self) -> Option<&str> {
+        self.0.virtual_host.get().map(String::as_str)
+    }
+
+    pub(crate) fn set_virtual_host(&self, name: String) {
+        self.0.virtual_host.get_or_init(|| name);
+    }
+}
+
+// JOINED: Updates the schema of a broker that keeps its queues in tables.
+
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// The result of [`Broker::migrate`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The version of the schema before the call, or 0 if there was no schema. It is 1 if the tables of PostgreSQL lacked
+    /// triggers, because all migrations have then run again.
+    pub from: u32,
+    /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
+    pub to: u32,
+    /// True if the call has changed the schema. SQLite keeps its version, so that earlier releases still open the file.
+    pub has_changed: bool,
+    /// A sentence for each step that is left to you, such as adding the new tables to a publication.
+    pub remaining_steps: Vec<String>,
+}
+
+/// # Schema migrations
+impl Broker {
+    /// Updates the schema of the broker to this version of windlass, or creates it. Returns `None` if the broker needs no
+    /// schema: only PostgreSQL and SQLite have one.
+    ///
+    /// Other processes can publish and consume meanwhile, also those of earlier versions. [`open`](crate::open) already
+    /// migrates where that is quick, but this call waits longer, for 2 s at a time, and builds the indexes of large tables.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if the user does not own the schema. A [transient](crate::Error::is_transient) error if other
+    /// transactions keep the tables locked. Then call it again, or [wait longer](crate::Connector::migrate).
+    pub async fn migrate(&self) -> Result<Option<Migration>> {
+        self.migrate_with_lock_wait(LOCK_WAIT).await
+    }
+
+    pub(crate) async fn migrate_with_lock_wait(&self, lock_wait: Duration) -> Result<Option<Migration>> {
+        self.call("migrate", |backend| backend.migrate(lock_wait)).await
     }
 }

@@ -1,8 +1,6 @@
 //! A rate limit that processes share through a broker.
 
-mod acquire;
 mod forecast;
-mod pause;
 mod permits;
 mod refusal;
 mod slots;
@@ -12,20 +10,19 @@ mod store_clock;
 use std::cmp::Reverse;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use self::acquire::Callers;
-use self::slots::{Reply, Slots};
+use self::slots::{Reply, Slot, Slots};
 use self::spacing::Spacing;
 use self::store_clock::StoreClock;
 use super::Broker;
-use super::backend::Reservation;
+use super::backend::{Pause, Reservation};
 use crate::clock::{Clock, LONGEST_WAIT};
-use crate::error::warnings::WarningLimit;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::warnings::{WarningLimit, limited_warn};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 pub(crate) use self::permits::Permits;
 pub(crate) use self::refusal::LimitObstacle;
@@ -184,5 +181,183 @@ impl fmt::Debug for SharedLimit {
             .field("name", &self.0.name)
             .field("store", &self.0.store)
             .finish_non_exhaustive()
+    }
+}
+
+// JOINED: Pauses a limit for all its users.
+
+/// Long enough for a daily quota. After it, the next call asks the service again.
+const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
+
+/// # Pauses
+impl SharedLimit {
+    /// [Pauses](crate::guide::reference::limits#obey-retry-after) the limit in all processes, for example for the `Retry-After` of a
+    /// service. Returns the time until the pause ends.
+    ///
+    /// The pause takes effect within 500 ms, and outlasts a restart. It never shortens an earlier one. A `duration` of more
+    /// than 24 hours counts as 24 hours.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// # let broker = windlass::open("memory:").await?;
+    /// let limit = broker.shared_limit("payments-api", 100, Duration::from_secs(1)).await?;
+    /// limit.pause(Duration::from_secs(30)).await?;
+    /// assert!(limit.paused_for().await?.is_some());
+    /// limit.resume().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The error of the store. The limit may not be paused then.
+    pub async fn pause(&self, duration: Duration) -> Result<Duration> {
+        let name = &self.0.name;
+        if duration > LONGEST_PAUSE {
+            limited_warn!(
+                self.0.long_pauses, self.0.store.clock().now(), target: LOG, limit = %Escaped(name), requested = ?duration,
+                "the requested pause exceeds the maximum, so the shared limit is paused for 24 hours; use \
+                 `resume` to end the pause sooner"
+            );
+        }
+        let length = duration.min(LONGEST_PAUSE).as_micros().try_into().unwrap_or(i64::MAX);
+        let left = self.change_pause(Pause::Extend(length)).await?;
+        tracing::info!(target: LOG, limit = %Escaped(name), ?left, "the shared limit is paused");
+        Ok(left)
+    }
+
+    /// Returns the time until the current pause ends, or `None` if there is none. Takes a round trip to the store.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store.
+    pub async fn paused_for(&self) -> Result<Option<Duration>> {
+        let left = self.change_pause(Pause::Read).await?;
+        Ok(Some(left).filter(|left| !left.is_zero()))
+    }
+
+    /// Ends the current pause, if there is one. Calls that wait for it start within 10 s.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store.
+    pub async fn resume(&self) -> Result<()> {
+        self.change_pause(Pause::End).await.map(drop)
+    }
+
+    async fn change_pause(&self, request: Pause) -> Result<Duration> {
+        self.0.store.change_pause(&self.0.name, request).await
+    }
+}
+
+impl Broker {
+    /// Applies a request to the pause of a limit, and returns the time until that ends. Public only for the CLI, which does
+    /// not know the rate of the limit.
+    #[doc(hidden)]
+    pub async fn change_pause(&self, limit: &str, request: Pause) -> Result<Duration> {
+        check_name(limit)?;
+        let left = self.call(Reservation::OPERATION, |backend| backend.pause_limit(limit, request)).await;
+        let left = left.map_err(|error| error.with_context("limit", limit))?;
+        Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
+    }
+}
+
+// JOINED: Lets tasks outside of a consumer wait for a limit.
+
+/// The time without a slot after which a rival gets a warning, as it is a stall in a consumer.
+const WARN_AFTER: Duration = Duration::from_secs(30);
+
+/// The tasks that wait in `acquire`. They get their slots in the order of their arrival, and the first one asks for all.
+struct Callers {
+    /// The number of those without a slot.
+    waiting: AtomicUsize,
+    slots: tokio::sync::Mutex<Slots>,
+    rivals: WarningLimit,
+}
+
+impl Callers {
+    pub(super) fn new(slots: Slots) -> Self {
+        Self {
+            waiting: AtomicUsize::new(0),
+            slots: tokio::sync::Mutex::new(slots),
+            rivals: WarningLimit::default(),
+        }
+    }
+}
+
+/// Counts a task until it has its slot, or is cancelled.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl<'a> Waiting<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl SharedLimit {
+    /// Waits until the limit allows one call, as in a loop over a stream.
+    ///
+    /// This takes a round trip to the store, which all tasks share that wait for this limit or a clone of it. Cancel safe,
+    /// but the quota that this round trip has reserved may then go unused.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store. No call is allowed then.
+    pub async fn acquire(&self) -> Result<()> {
+        let clock = &*self.0.store.clock();
+        let mut expired = None;
+        loop {
+            let slot = self.next_slot(expired, clock).await?;
+            if slot.start > clock.now() {
+                clock.sleep_until(slot.start).await;
+            }
+            if clock.now() < slot.expires_at(self.0.spacing.tolerance) {
+                return Ok(());
+            }
+            expired = Some(slot);
+        }
+    }
+
+    /// Returns a slot before it begins, so that the next request overlaps with the wait for it.
+    async fn next_slot(&self, expired: Option<Slot>, clock: &dyn Clock) -> Result<Slot> {
+        let callers = &self.0.callers;
+        let waiting = Waiting::new(&callers.waiting);
+        let mut slots = callers.slots.lock().await;
+        if let Some(slot) = expired {
+            slots.put_back(slot);
+        }
+        loop {
+            let now = clock.now();
+            if let Some(slot) = slots.take(now) {
+                // The next task must not ask for this one.
+                drop(waiting);
+                return Ok(slot);
+            }
+            if let Some(time) = slots.ask_again_at(now) {
+                self.warn_about_rival(&slots, now);
+                clock.sleep_until(time).await;
+            }
+            let calls = callers.waiting.load(Ordering::Relaxed).min(self.0.spacing.capacity());
+            let request = slots.request(calls, clock.now());
+            slots.add(&self.reserve(request, clock).await?);
+        }
+    }
+
+    fn warn_about_rival(&self, slots: &Slots, now: Instant) {
+        if let Some(obstacle @ LimitObstacle::Rival { since, .. }) = slots.obstacle(now)
+            && now.saturating_duration_since(since) >= WARN_AFTER
+        {
+            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&obstacle));
+        }
     }
 }

@@ -6,17 +6,8 @@ use std::fmt;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::codec::{json_error, json_of};
+use crate::codec::json_error;
 use crate::error::BoxError;
-use crate::message::Message;
-
-impl Message {
-    /// Returns a field of the JSON body as text. `None` if it is missing or null.
-    pub(crate) fn field(&self, path: &str) -> Result<Option<String>, BoxError> {
-        let json = json_of(self)?;
-        Ok(find(&json, path)?.map(text).transpose()?)
-    }
-}
 
 /// Returns the content of a string, and the JSON of any other value.
 pub(crate) fn text(value: &RawValue) -> serde_json::Result<String> {
@@ -117,17 +108,17 @@ impl<'de, const N: usize> Visitor<'de> for Fields<'_, N> {
 fn a_field_is_found_by_its_path() {
     let body =
         r#"{"t\u0079pe": "a\"b", "n": 7, "none": null, "a.b": "flat", "a": {"b": "deep", "c": {"d": true}}}"#;
-    let field = |path| Message::new(body).field(path).unwrap();
+    let field = |path| crate::Message::new(body).field(path).unwrap();
     for (path, expected) in [("type", "a\"b"), ("n", "7"), ("a.b", "flat"), ("a.c.d", "true")] {
         assert_eq!(field(path).as_deref(), Some(expected), "{path}");
     }
     assert_eq!(["none", "missing", "n.x", "a.x", ""].map(field), [const { None }; 5]);
-    assert!(Message::new("[1]").field("type").unwrap_err().to_string().contains("expected an object"));
+    assert!(crate::Message::new("[1]").field("type").unwrap_err().to_string().contains("expected an object"));
 }
 
 #[test]
 fn a_number_in_a_path_is_an_index_or_the_name_of_a_field() {
-    let message = Message::new(r#" [[7, null], {"0": "zero", "list": [{"a": "b"}]}]"#);
+    let message = crate::Message::new(r#" [[7, null], {"0": "zero", "list": [{"a": "b"}]}]"#);
     for (path, expected) in [("0.0", "7"), ("1.0", "zero"), ("1.list.0.a", "b")] {
         assert_eq!(message.field(path).unwrap().as_deref(), Some(expected), "{path}");
     }

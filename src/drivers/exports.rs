@@ -94,8 +94,7 @@ pub(crate) fn import(mut message: Message) -> Result<Message, String> {
 fn an_export_leaves_out_the_place_of_a_message_in_its_queue() {
     let mut properties = crate::message::amqp::Properties::default();
     properties.for_copies.user_id = Some("shop".into());
-    let message =
-        crate::message::overtaking::Mark::random().put_on(Message::new("").with_metadata(properties));
+    let message = crate::message::amqp::Mark::random().put_on(Message::new("").with_metadata(properties));
     let headers = export(&message.behind_all());
     let [_, user_id, _] = Message::WITHHELD;
     assert!(headers.get(user_id).is_some());

@@ -5,11 +5,19 @@
 //! also has the id, because other programs pass headers on to their own messages.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
+use std::sync::OnceLock;
+use std::time::SystemTime;
 
 use bytes::Bytes;
-use uuid::Uuid;
+use rustc_hash::FxBuildHasher;
+use twox_hash::XxHash3_128;
+use uuid::{Builder, Uuid};
 
-use super::Message;
+use super::amqp::Properties;
+use super::trace::{TRACE_PARENT, TRACE_STATE};
+use super::{HeaderValue, Message};
+use crate::clock::Clock;
 
 /// The start of the id of a dead letter that its publisher gave none.
 const UNNAMED: &str = "windlass-unnamed-";
@@ -166,6 +174,269 @@ fn hash(body: &[u8]) -> String {
     Uuid::new_v5(&Uuid::nil(), body).simple().to_string()
 }
 
+/// The headers that can change with each delivery from RabbitMQ.
+pub(super) const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
+
+impl Message {
+    /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.
+    pub(crate) fn quick_hash(&self) -> u64 {
+        match self.body() {
+            _ if self.has_stored_id() && !self.has_invented_id() => FxBuildHasher.hash_one(self.id()),
+            body => FxBuildHasher.hash_one((body.len(), &body[..body.len().min(256)])),
+        }
+    }
+
+    /// Returns a message with the [fingerprint](Self::fingerprint) of its retries. The copy of a message without an id keeps
+    /// the id of the delivery that it replaces.
+    pub(crate) fn as_retried(&self) -> Cow<'_, Self> {
+        if self.has_stored_id() { Cow::Borrowed(self) } else { Cow::Owned(self.as_sent()) }
+    }
+
+    /// Returns a hash that identifies the message. It includes the body, because publishers may use an id twice.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        if self.has_stored_id() {
+            self.id().hash(&mut hasher);
+        } else {
+            self.hash_headers(&mut hasher);
+        }
+        self.body().hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Returns a hash of all that the publisher has set.
+    pub(crate) fn content_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (self.id(), self.body(), self.key(), self.content_type(), self.content_encoding()).hash(&mut hasher);
+        self.hash_headers(&mut hasher);
+        #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+        if let Some(properties) = self.metadata::<super::amqp::Properties>() {
+            let super::amqp::Properties { kind, app_id, reply_to, priority, timestamp, .. } = properties;
+            (kind, app_id, reply_to, priority, timestamp).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    fn hash_headers(&self, hasher: &mut DefaultHasher) {
+        let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !OF_DELIVERY.contains(name)));
+        format!("{headers:?} {:?} {:?}", self.correlation_id(), self.route()).hash(hasher);
+    }
+}
+
+// JOINED: The random id of a message whose program sets none.
+// JOINED:
+// JOINED: All its bits come from the kernel. A generator in this process would repeat its ids after a fork, or in the clones of a
+// JOINED: virtual machine. But the system call can take longer than all the rest of a publish. So the id is chosen at its first
+// JOINED: use, and a bulk publish gets many with one call.
+
+/// The number of ids for each system call of a bulk publish.
+const IDS_PER_CALL: usize = 64;
+
+#[derive(Debug)]
+pub(super) enum Id {
+    Given(String),
+    Random(OnceLock<String>),
+}
+
+impl Id {
+    #[inline]
+    pub(super) fn as_str(&self) -> &str {
+        match self {
+            Self::Given(id) => id,
+            Self::Random(id) => id.get_or_init(|| to_text(Uuid::new_v4())),
+        }
+    }
+}
+
+/// Chooses the id first, so that both messages have the same one.
+impl Clone for Id {
+    fn clone(&self) -> Self {
+        Self::Given(self.as_str().to_owned())
+    }
+}
+
+impl Message {
+    pub(super) fn with_random_id(self) -> Self {
+        self.edit(|content| {
+            content.id = Id::Random(OnceLock::new());
+            content.jitter_seed = JitterSeed::RandomId;
+        })
+    }
+}
+
+/// The unused random bytes of one bulk publish.
+#[derive(Default)]
+pub(crate) struct RandomIds(Vec<uuid::Bytes>);
+
+impl RandomIds {
+    /// Chooses the id of a message, unless it has one.
+    pub(crate) fn assign(&mut self, message: &Message) {
+        if let Id::Random(id) = &message.content.id {
+            id.get_or_init(|| to_text(self.take()));
+        }
+    }
+
+    fn take(&mut self) -> Uuid {
+        if self.0.is_empty() {
+            let mut random = [uuid::Bytes::default(); IDS_PER_CALL];
+            if getrandom::fill(random.as_flattened_mut()).is_ok() {
+                self.0.extend(random);
+            }
+        }
+        // If the call has failed, `new_v4` repeats it, and reports a lasting failure as for any other id.
+        self.0.pop().map_or_else(Uuid::new_v4, |bytes| Builder::from_random_bytes(bytes).into_uuid())
+    }
+}
+
+fn to_text(id: Uuid) -> String {
+    id.hyphenated().encode_lower(&mut Uuid::encode_buffer()).to_owned()
+}
+
+// JOINED: Names a message by its content, in a way that other processes and later versions can repeat.
+
+impl Message {
+    /// Returns a hash that all deliveries of this message share. It is stored, so it must never change.
+    ///
+    /// It includes the body, because publishers may use an id twice. Without an id, the headers help to tell messages apart.
+    pub(crate) fn lasting_name(&self) -> u128 {
+        let add = |name: Uuid, part: &[u8]| Uuid::new_v5(&name, part);
+        let published_at = self.metadata::<Properties>().and_then(|properties| properties.timestamp);
+        let mut name = add(add(Uuid::nil(), self.body()), &published_at.unwrap_or(0).to_be_bytes());
+        name = add(name, self.key_in_queue().unwrap_or_default().as_bytes());
+        if self.is_identified() && !self.has_invented_id() {
+            return add(name, self.id().as_bytes()).as_u128();
+        }
+        let is_from_publisher =
+            |header: &str| !OF_DELIVERY.contains(&header) && !header.starts_with("windlass-");
+        for (header, value) in self.headers().iter().filter(|(header, _)| is_from_publisher(header)) {
+            let number = value.as_i64().map(i64::to_be_bytes);
+            let value = value.as_bytes().or(number.as_ref().map(|number| &number[..]));
+            name = add(add(name, header.as_bytes()), value.unwrap_or_default());
+        }
+        name = add(name, self.route().map_or("", |route| &route.key).as_bytes());
+        add(name, self.correlation_id().unwrap_or_default().as_bytes()).as_u128()
+    }
+}
+
+// JOINED: The seed for the jitter of a message's delays.
+// JOINED:
+// JOINED: It comes from the id, so that all replicas compute the same delays. A random id would make each run of a test different,
+// JOINED: so a controlled clock numbers such messages instead. The id itself stays, because the test may have read it.
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum JitterSeed {
+    /// The program has chosen the id, or a broker has delivered it.
+    Id,
+    /// This process has made the id up.
+    RandomId,
+    /// A clock has replaced such an id with this number.
+    Number(u32),
+}
+
+impl Message {
+    /// Returns the text from which the jitter is computed.
+    pub(crate) fn jitter_seed(&self) -> Cow<'_, str> {
+        match self.content.jitter_seed {
+            JitterSeed::Id | JitterSeed::RandomId => self.id().into(),
+            JitterSeed::Number(number) => number.to_string().into(),
+        }
+    }
+
+    /// Makes the jitter the same in each run, if `clock` is that of a test.
+    #[inline]
+    pub(crate) fn seeded_by(self, clock: &dyn Clock) -> Self {
+        if self.content.jitter_seed == JitterSeed::RandomId
+            && let Some(number) = clock.next_jitter_seed()
+        {
+            return self.edit(|content| content.jitter_seed = JitterSeed::Number(number));
+        }
+        self
+    }
+
+    /// Notes that the id is derived from that of `original`, and so is random if that one is.
+    pub(crate) fn with_randomness_of(self, original: &Self) -> Self {
+        match original.content.jitter_seed {
+            JitterSeed::Id => self,
+            JitterSeed::RandomId | JitterSeed::Number(_) => {
+                self.edit(|content| content.jitter_seed = JitterSeed::RandomId)
+            }
+        }
+    }
+}
+
+// JOINED: What a `Forward` needs to know about the messages that it sends, and about the one that causes them.
+
+/// A hash of a list of parts, which is the same in all processes.
+#[derive(Default)]
+pub(crate) struct Digest(Vec<u8>);
+
+impl Digest {
+    pub(crate) fn add(&mut self, part: impl AsRef<[u8]>) {
+        // Without the length, the parts `a` and `bc` would equal `ab` and `c`.
+        self.0.extend((part.as_ref().len() as u64).to_be_bytes());
+        self.0.extend(part.as_ref());
+    }
+
+    pub(crate) fn finish(&self, namespace: &Uuid) -> Uuid {
+        Uuid::new_v5(namespace, &self.0)
+    }
+
+    fn add_header(&mut self, name: &str, value: &HeaderValue) {
+        self.add(name);
+        match value.as_bytes() {
+            Some(bytes) => self.add(bytes),
+            None => self.add(format!("{value:?}")),
+        }
+    }
+}
+
+impl Message {
+    /// Marks the message of a handler whose output is published after it returns. An inbox refuses such a message.
+    pub(crate) fn before_forward(self) -> Self {
+        Self { is_before_forward: true, ..self }
+    }
+
+    pub(crate) fn is_before_forward(&self) -> bool {
+        self.is_before_forward
+    }
+
+    /// Returns the id, unless [`Message::new`] has made it up.
+    pub(crate) fn chosen_id(&self) -> Option<&str> {
+        let is_received = self.received_at != SystemTime::UNIX_EPOCH;
+        (is_received || self.content.jitter_seed == JitterSeed::Id)
+            .then(|| self.id())
+            .filter(|id| !id.is_empty())
+    }
+
+    /// Returns a hash of all that can address or describe the work, apart from the id.
+    pub(crate) fn content_digest(&self) -> [u8; 16] {
+        // The SHA-1 of a large body would cost as much as its publish.
+        let mut digest = Digest::default();
+        digest.add(XxHash3_128::oneshot(self.body()).to_be_bytes());
+        let properties = self.metadata::<Properties>();
+        let route = self.route();
+        for text in [
+            self.content_type(),
+            self.content_encoding(),
+            self.correlation_id(),
+            route.map(|route| &*route.exchange),
+            route.map(|route| &*route.key),
+            properties.and_then(|properties| properties.kind.as_deref()),
+            properties.and_then(|properties| properties.app_id.as_deref()),
+            properties.and_then(|properties| properties.reply_to.as_deref()),
+        ] {
+            digest.add(text.unwrap_or_default());
+        }
+        // The trace context names the span of one call.
+        let is_lasting =
+            |name: &str| !OF_DELIVERY.contains(&name) && ![TRACE_PARENT, TRACE_STATE].contains(&name);
+        for (name, value) in self.headers().iter().filter(|(name, _)| is_lasting(name)) {
+            digest.add_header(name, value);
+        }
+        XxHash3_128::oneshot(&digest.0).to_be_bytes()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Identity, Message};
@@ -191,4 +462,14 @@ mod tests {
             assert_eq!(copy.with_id("7").identity(), Identity::Id);
         }
     }
+}
+
+#[test]
+fn a_message_without_an_id_has_the_same_name_in_each_delivery() {
+    let name = |tenant: i64, returns: i64| {
+        let message = Message::without_id("{}".into(), returns > 0).with_header("tenant", tenant);
+        message.with_header("x-delivery-count", returns).lasting_name()
+    };
+    assert_eq!(name(7, 0), name(7, 1));
+    assert_ne!(name(7, 1), name(8, 1));
 }

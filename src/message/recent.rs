@@ -1,66 +1,14 @@
 //! Recognizes a message when it is delivered again, with a bounded memory.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
 
 use hashlink::LruCache;
-use rustc_hash::FxBuildHasher;
 
 use super::Message;
 
 /// The number of messages that are remembered.
 const CAPACITY: usize = 100_000;
-
-/// The headers that can change with each delivery from RabbitMQ.
-pub(super) const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
-
-impl Message {
-    /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.
-    pub(crate) fn quick_hash(&self) -> u64 {
-        match self.body() {
-            _ if self.has_stored_id() && !self.has_invented_id() => FxBuildHasher.hash_one(self.id()),
-            body => FxBuildHasher.hash_one((body.len(), &body[..body.len().min(256)])),
-        }
-    }
-
-    /// Returns a message with the [fingerprint](Self::fingerprint) of its retries. The copy of a message without an id keeps
-    /// the id of the delivery that it replaces.
-    pub(crate) fn as_retried(&self) -> Cow<'_, Self> {
-        if self.has_stored_id() { Cow::Borrowed(self) } else { Cow::Owned(self.as_sent()) }
-    }
-
-    /// Returns a hash that identifies the message. It includes the body, because publishers may use an id twice.
-    pub(crate) fn fingerprint(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        if self.has_stored_id() {
-            self.id().hash(&mut hasher);
-        } else {
-            self.hash_headers(&mut hasher);
-        }
-        self.body().hash(&mut hasher);
-        hasher.finish()
-    }
-
-    /// Returns a hash of all that the publisher has set.
-    pub(crate) fn content_hash(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        (self.id(), self.body(), self.key(), self.content_type(), self.content_encoding()).hash(&mut hasher);
-        self.hash_headers(&mut hasher);
-        #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-        if let Some(properties) = self.metadata::<super::amqp::Properties>() {
-            let super::amqp::Properties { kind, app_id, reply_to, priority, timestamp, .. } = properties;
-            (kind, app_id, reply_to, priority, timestamp).hash(&mut hasher);
-        }
-        hasher.finish()
-    }
-
-    fn hash_headers(&self, hasher: &mut DefaultHasher) {
-        let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !OF_DELIVERY.contains(name)));
-        format!("{headers:?} {:?} {:?}", self.correlation_id(), self.route()).hash(hasher);
-    }
-}
 
 /// A value for each of the last 100,000 messages that were given one.
 ///

@@ -44,7 +44,7 @@ use crate::broker::{Admission, Broker, Copying};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::message::overtaking::Mark;
+use crate::message::amqp::Mark;
 use crate::precompiled::Precompiled;
 use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions, key_facts};
 

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
-use windlass::broker::{Backend, BrokerFacts, Publish, QueueStats, View, Visitor};
+use windlass::broker::QueueStats;
+use windlass::engine::{Backend, BrokerFacts, Publish, View, Visitor};
 use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
 
 /// Confirms one message for each permit, and refuses an empty one at once.

@@ -106,7 +106,27 @@ async fn an_operator_lists_ready_delayed_and_unsettled_messages() {
         let listed = messages.list().await.unwrap();
         assert_eq!(Vec::from_iter(listed.iter().map(|waiting| waiting.message.id())), expected);
     }
-    assert_eq!(all.all().plan_delete().await.unwrap_err().kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_ends_a_delay_and_deletes_all_but_the_message_in_flight() {
+    let [broker, operator] = replicas();
+    broker.create_queue("orders").await.unwrap();
+    broker.publish_all("orders", ["failing", "running"]).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let (failing, _running) = (source.receive().await.unwrap(), source.receive().await.unwrap());
+    source.nack(failing.receipt, Nack::retry_after(SECOND * 60, "the bank is closed")).await.unwrap();
+    source.release().await.unwrap();
+    let counts = async || {
+        let stats = operator.stats("orders").await.unwrap();
+        (stats.ready, stats.delayed, stats.in_flight)
+    };
+
+    let all = WaitingMessages::new(&operator, "orders").all();
+    all.plan_run_now().await.unwrap().run().await.unwrap();
+    assert_eq!(counts().await, (1, Some(0), Some(1)));
+    all.plan_delete().await.unwrap().run().await.unwrap();
+    assert_eq!(counts().await, (0, Some(0), Some(1)));
 }
 
 #[tokio::test]

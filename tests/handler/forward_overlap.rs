@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use windlass::broker::{Backend, BrokerFacts, Publish, QueueStats, View, Visitor};
+use windlass::broker::QueueStats;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
+use windlass::engine::{Backend, BrokerFacts, Publish, View, Visitor};
 use windlass::handler::{Forward, Handler, WithPolicies};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::{

@@ -22,7 +22,7 @@ pub type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
 /// expiration or an option that it has not declared here. Start with [`new`](Self::new), and set the fields that differ:
 ///
 /// ```
-/// use windlass::broker::BrokerFacts;
+/// use windlass::engine::BrokerFacts;
 ///
 /// let mut facts = BrokerFacts::new("jobs");
 /// facts.has_delays = true;

@@ -21,8 +21,8 @@ pub(super) enum Forecast {
 /// A pause or a used-up quota.
 #[derive(Clone, Copy)]
 pub(super) struct Closure {
-    pub(in crate::broker) since: Instant,
-    pub(in crate::broker) paused_until: Instant,
+    pub(super) since: Instant,
+    pub(super) paused_until: Instant,
     pub(super) check_at: Instant,
 }
 
@@ -31,7 +31,7 @@ impl Forecast {
     ///
     /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message for
     /// the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
-    pub(in crate::broker) fn after(self, reply: &Reply) -> Self {
+    pub(super) fn after(self, reply: &Reply) -> Self {
         let now = reply.granted_at;
         let paused_until = reply.local(reply.grant.paused_until);
         // A process with a higher rate moves the next slot again and again. Only a request for calls can report that.

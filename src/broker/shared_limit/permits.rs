@@ -17,7 +17,7 @@ pub(crate) struct Permits {
 }
 
 impl Permits {
-    pub(in crate::broker) fn new(limits: Vec<Slots>) -> Self {
+    pub(super) fn new(limits: Vec<Slots>) -> Self {
         let capacity = limits.iter().map(|slots| slots.spacing.capacity()).fold(usize::MAX, usize::min);
         Self { limits, capacity }
     }

@@ -27,7 +27,7 @@ pub(super) struct Refusal {
 
 impl Refusal {
     /// Returns `None` if the reply has all slots that were asked for.
-    pub(in crate::broker) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
+    pub(super) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
         let Reply { request, grant, granted_at, .. } = *reply;
         let lead = LEAD.delay(1, reply.refusal_seed?);
         let next_slot = grant.first + i64::from(grant.spaced) * request.interval;

@@ -20,8 +20,8 @@ const LONGEST_REFUND: i64 = 1 << 50;
 
 /// The reply of a store, with the local times.
 pub(crate) struct Reply {
-    pub(in crate::broker) request: Reservation,
-    pub(in crate::broker) grant: Grant,
+    pub(super) request: Reservation,
+    pub(super) grant: Grant,
     pub(super) granted_at: Instant,
     /// The seed for the time of the next request, if this one has got fewer slots than it has asked for.
     pub(super) refusal_seed: Option<u64>,
@@ -33,7 +33,7 @@ impl Reply {
         after(self.granted_at, Duration::from_micros((time - self.grant.now).try_into().unwrap_or(0)))
     }
 
-    pub(in crate::broker) fn calls(&self) -> u32 {
+    pub(super) fn calls(&self) -> u32 {
         self.grant.at_once + self.grant.spaced
     }
 }
@@ -41,7 +41,7 @@ impl Reply {
 /// The permission for one call.
 #[derive(Clone, Copy)]
 pub(super) struct Slot {
-    pub(in crate::broker) start: Instant,
+    pub(super) start: Instant,
     granted_at: Instant,
     /// The start on the store's clock.
     store_time: i64,
@@ -62,7 +62,7 @@ struct Expired {
 }
 
 /// The slots of one consumer, or of the callers of `acquire`.
-pub(in crate::broker) struct Slots {
+pub(super) struct Slots {
     limit: Arc<str>,
     pub(super) spacing: Spacing,
     /// Earliest first.
@@ -127,7 +127,7 @@ impl Slots {
 
 /// Gets and uses slots.
 impl Slots {
-    pub(in crate::broker) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
+    pub(super) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
         Self {
             limit,
             spacing,
@@ -141,7 +141,7 @@ impl Slots {
 
     /// Returns a request that also hands back the expired slots. If it fails, they are lost, because the store may have
     /// taken them.
-    pub(in crate::broker) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
+    pub(super) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
         self.remove_expired(now);
         let interval = self.spacing.interval_micros();
         let calls = u32::try_from(calls).unwrap_or(u32::MAX);
@@ -195,7 +195,7 @@ impl Slots {
     }
 
     /// Uses a slot that is due.
-    pub(in crate::broker) fn start(&mut self, now: Instant) {
+    pub(super) fn start(&mut self, now: Instant) {
         let forgotten = self.used.partition_point(|slot| self.expires_at(*slot) <= now);
         self.used.drain(..forgotten);
         let slot = self.take(now);

@@ -14,15 +14,15 @@ pub(super) struct Spacing {
     calls: u32,
     period: Duration,
     /// The distance between two slots.
-    pub(in crate::broker) interval: Duration,
+    pub(super) interval: Duration,
     /// The time by which a call may miss its slot.
     pub(super) tolerance: Duration,
     /// The number of calls that a burst adds.
-    pub(in crate::broker) extra: u32,
+    pub(super) extra: u32,
 }
 
 impl Spacing {
-    pub(in crate::broker) fn new(calls: u32, period: Duration) -> Self {
+    pub(super) fn new(calls: u32, period: Duration) -> Self {
         Self::with_margin(calls, period, Duration::ZERO)
     }
 

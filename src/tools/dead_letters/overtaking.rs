@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use super::overrun::SKEW;
 use crate::message::Message;
-use crate::message::overtaking::{Mark, Overtakers};
+use crate::message::amqp::{Mark, Overtakers};
 use crate::tools::conditions::{fingerprint, time_of_death};
 
 pub(super) struct Overtaking {

@@ -1,17 +1,17 @@
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use windlass::broker::{
-    Backend, BrokerFacts, Grant, LiveFacts, Part, Pause, Publish, QueueStats, Reservation,
-    Schedule, View, Visitor,
-};
+use windlass::broker::QueueStats;
 use windlass::clock::SystemClock;
 use windlass::conformance::{Harness, KeyedHarness};
-use windlass::engine::{Action, Driver, Engine, Fetch, SourceFacts};
+use windlass::engine::{
+    Action, Backend, BrokerFacts, Change, Driver, Engine, Fetch, Grant, LiveFacts, Part, Pause,
+    Publish, Reservation, Schedule, SourceFacts, StorageKey, Tools, View, Visitor,
+};
 use windlass::source::Capabilities;
 use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
 
@@ -33,6 +33,8 @@ struct Table {
 }
 
 struct Row {
+    /// The primary key.
+    number: i64,
     message: Message,
     /// The end of the lease or of the delay.
     due: Instant,
@@ -42,7 +44,9 @@ struct Row {
 
 impl Row {
     fn new(message: Message, delay: Duration) -> Self {
-        Self { message, due: Instant::now() + delay, token: None }
+        static SEQUENCE: AtomicI64 = AtomicI64::new(0);
+        let number = SEQUENCE.fetch_add(1, Relaxed);
+        Self { number, message, due: Instant::now() + delay, token: None }
     }
 
     fn part(&self, now: Instant) -> Part {
@@ -189,7 +193,7 @@ impl JobBackend {
 impl Backend for JobBackend {
     fn facts(&self) -> BrokerFacts {
         let mut facts = BrokerFacts::new("jobs");
-        facts.live = LiveFacts::LISTING;
+        facts.live = LiveFacts::ALL;
         facts
     }
 
@@ -248,14 +252,14 @@ impl Backend for JobBackend {
                     break;
                 }
                 if row.part(Instant::now()) == visitor.part() {
-                    visitor.visit(row.message.clone());
+                    visitor.visit_at(row.message.clone(), StorageKey::Number(row.number));
                 }
             }
             Ok(())
         })
     }
 
-    // The other methods are optional. These two provide keyed queues.
+    // The other methods are optional. This one provides keyed queues.
 
     fn create_keyed_queue<'a>(
         &'a self,
@@ -263,10 +267,6 @@ impl Backend for JobBackend {
         max_per_key: u32,
     ) -> BoxFuture<'a, Result<Option<u32>>> {
         self.transaction(move |server| Ok(server.create(queue, Some(max_per_key))))
-    }
-
-    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        self.transaction(move |server| Ok(server.table("find queue", queue)?.max_per_key))
     }
 
     // These two provide shared rate limits.
@@ -284,6 +284,42 @@ impl Backend for JobBackend {
             let now = server.time();
             let schedule = server.limits.entry(limit.to_owned()).or_default();
             Ok(request.apply(&mut schedule.paused_until, now))
+        })
+    }
+
+    fn tools(&self) -> &dyn Tools {
+        self
+    }
+}
+
+// The tools are optional, too. They serve the people on call.
+
+impl Tools for JobBackend {
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        self.transaction(move |server| Ok(server.table("find queue", queue)?.max_per_key))
+    }
+
+    fn change<'a>(
+        &'a self,
+        view: View<'a>,
+        change: Change,
+        keys: &'a [StorageKey],
+    ) -> BoxFuture<'a, Result<u64>> {
+        self.transaction(move |server| {
+            let rows = &mut server.table("change messages", view.queue)?.rows;
+            let now = Instant::now();
+            // A consumer may have taken a message since the scan has found it.
+            let is_chosen = |row: &Row| {
+                row.part(now) != Part::InFlight && keys.contains(&StorageKey::Number(row.number))
+            };
+            let changed = rows.iter().filter(|row| is_chosen(row)).count() as u64;
+            match change {
+                Change::Delete => rows.retain(|row| !is_chosen(row)),
+                Change::RunNow => {
+                    rows.iter_mut().filter(|row| is_chosen(row)).for_each(|row| row.due = now);
+                }
+            }
+            Ok(changed)
         })
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn check_priority(queue: &str, message: &Message, is_keyed: impl FnOn
 /// Keeps a priority that [`check_priority`] lets through from reordering its key. Even 0 would do so from RabbitMQ 4.3 on.
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) fn without_overtaking(message: Message) -> Message {
-    use crate::message::overtaking::{LOWEST_PRIORITY, Rank};
+    use crate::message::amqp::{LOWEST_PRIORITY, Rank};
 
     // Some clients set 0 on every message, and a copy without it would overtake their others.
     let stays_last = message.placement().is_some_and(|placement| {

@@ -22,7 +22,7 @@ use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_lette
 use crate::drivers::rabbitmq::rules::{Extent, ReadFrom, counted_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::message::overtaking::Mark;
+use crate::message::amqp::Mark;
 
 /// The number of copies that are published at once.
 const COPIES: usize = 100;

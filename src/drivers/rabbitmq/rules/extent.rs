@@ -4,7 +4,7 @@
 //! queue again at the end, and reads the rest. Of that, it shows only the messages that can have been overtaken.
 
 use crate::message::Message;
-use crate::message::overtaking::Overtakers;
+use crate::message::amqp::Overtakers;
 
 /// A scan must not follow a busy publisher for ever. Beyond its count, it reads as many messages again, or this many.
 const FURTHER: usize = 1_000;

@@ -2,8 +2,7 @@
 //!
 //! It is the property `priority`. Only if the queue must not sort the message by it is it in the header `windlass-priority`.
 
-use crate::message::amqp::Properties;
-use crate::message::overtaking::{LOWEST_PRIORITY, Rank};
+use crate::message::amqp::{LOWEST_PRIORITY, Properties, Rank};
 use crate::message::{HeaderValue, Headers, Message};
 
 /// Returns the rank with which a message is published. In an outbox, its priority is meant for the destination.
@@ -49,8 +48,8 @@ pub(super) fn take_priority(properties: &mut Properties, headers: &mut Headers) 
 #[cfg(test)]
 mod tests {
     use super::{priority_header, published_priority, take_priority};
+    use crate::message::amqp::Mark;
     use crate::message::amqp::Properties;
-    use crate::message::overtaking::Mark;
     use crate::message::{Headers, Message};
 
     #[test]

@@ -10,7 +10,7 @@ use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message, limit_deadline, withheld_expiration};
 use crate::source::DeadLetter;
 
-/// The header with the [mark](crate::message::overtaking::Mark) of a command.
+/// The header with the [mark](crate::message::amqp::Mark) of a command.
 const COPIED_BY: &str = "windlass-copied-by";
 
 /// Returns the headers that stand for the properties which a message cannot have in its next queue.

@@ -25,7 +25,7 @@ fn letter(id: &str, priority: Option<u8>, bytes: usize) -> Delivery {
 }
 
 fn goes_last(delivery: &Delivery) -> bool {
-    delivery.message.placement().unwrap().next == crate::message::overtaking::Rank::Last
+    delivery.message.placement().unwrap().next == crate::message::amqp::Rank::Last
 }
 
 /// A pass cannot hold a dead letter of this size.

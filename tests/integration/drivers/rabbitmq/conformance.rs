@@ -27,7 +27,7 @@ impl<const QUORUM: bool> Harness for OnRabbitMq<QUORUM> {
             raw.declare(&queue, QueueType::Classic, FieldTable::default()).await;
             raw.close().await;
         }
-        Ok(Self { proxied: Proxied::new(&queue, |_| {}).await, queue })
+        Ok(Self { proxied: Proxied::new(&queue, "").await, queue })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -1,5 +1,6 @@
 //! Faults of the broker, of the network and of other programs.
 
+use std::future::{pending, ready};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,9 +12,10 @@ use futures::future::join_all;
 use lapin::types::{AMQPValue, FieldTable};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw as RawCodec;
+use windlass::connection::{Credentials, Settings};
 use windlass::rabbitmq::{Config, RabbitMq};
 use windlass::source::{Delivery, Health, Nack};
-use windlass::{Broker, Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
+use windlass::{Broker, Connector, Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
 
 use crate::support::ledger::Ledger;
 use crate::support::rabbit::{Node, Options, QueueType, Raw};
@@ -47,14 +49,8 @@ async fn a_rotated_password_is_used_after_a_lost_connection() {
     let proxy = Proxy::start(node.amqp_port());
     let password = Arc::new(Mutex::new("first".to_owned()));
     let (current, uri) = (Arc::clone(&password), node.uri_at(proxy.port()));
-    let settings = move || {
-        let mut config = Config::from_uri(&uri);
-        if let Ok(config) = &mut config {
-            (config.user, config.password) = ("rotated".to_owned(), current.lock().unwrap().clone());
-        }
-        std::future::ready(config)
-    };
-    let broker = RabbitMq::with_config(settings).connect().await.unwrap();
+    let login = move || ready(Ok(Credentials::new(current.lock().unwrap().clone()).with_user("rotated")));
+    let broker = Connector::new(Settings::new(uri)).credentials(login).connect().await.unwrap();
     broker.create_queue("rotated").await.unwrap();
     let ledger = Ledger::default();
     let _consumer = ledger.consume(&broker, "rotated").await;
@@ -249,15 +245,15 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
 }
 
 #[tokio::test]
-async fn the_settings_are_read_once_for_each_connection() {
+async fn the_credentials_are_read_once_for_each_connection() {
     let node = Node::shared().await;
     let (uri, reads) = (node.uri(), Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&reads);
-    let settings = move || {
+    let login = move || {
         count.fetch_add(1, Ordering::Relaxed);
-        std::future::ready(Config::from_uri(&uri))
+        ready(Ok(Credentials::new("guest")))
     };
-    let broker = RabbitMq::with_config(settings).connect().await.unwrap();
+    let broker = Connector::new(Settings::new(uri)).credentials(login).connect().await.unwrap();
     broker.create_queue("settings").await.unwrap();
     for _ in 0..10 {
         broker.publish("settings", "{}").await.unwrap();
@@ -266,15 +262,15 @@ async fn the_settings_are_read_once_for_each_connection() {
 }
 
 #[tokio::test]
-async fn settings_that_never_arrive_are_read_again_after_10_seconds() {
+async fn credentials_that_never_arrive_are_read_again_after_10_seconds() {
     let (node, direct) = broker_with("no-settings").await;
     let proxy = Proxy::start(node.amqp_port());
     let (uri, reads) = (node.uri_at(proxy.port()), AtomicUsize::new(0));
-    let settings = move || {
-        let (config, hangs) = (Config::from_uri(&uri), reads.fetch_add(1, Ordering::Relaxed) == 1);
-        async move { if hangs { std::future::pending().await } else { config } }
+    let login = move || {
+        let hangs = reads.fetch_add(1, Ordering::Relaxed) == 1;
+        async move { if hangs { pending().await } else { Ok(Credentials::new("guest")) } }
     };
-    let broker = RabbitMq::with_config(settings).connect().await.unwrap();
+    let broker = Connector::new(Settings::new(uri)).credentials(login).connect().await.unwrap();
     let source = broker.source("no-settings").await.unwrap();
     proxy.cut().await;
     direct.publish("no-settings", "{}").await.unwrap();
@@ -293,11 +289,11 @@ async fn a_login_that_is_refused_is_replaced_by_the_current_one() {
     }
     let (uri, current) = (node.uri(), Arc::new(AtomicUsize::new(1)));
     let number = Arc::clone(&current);
-    let settings = move || {
-        let login = format!("login-{}:secret", number.load(Ordering::Relaxed));
-        std::future::ready(Config::from_uri(&uri.replace("guest:guest", &login)))
+    let login = move || {
+        let user = format!("login-{}", number.load(Ordering::Relaxed));
+        ready(Ok(Credentials::new("secret").with_user(user)))
     };
-    let broker = RabbitMq::with_config(settings).connect().await.unwrap();
+    let broker = Connector::new(Settings::new(uri)).credentials(login).connect().await.unwrap();
     broker.publish("logins", "{}").await.unwrap();
     management.put_permissions(node.vhost(), "login-1", [""; 3]).await;
     current.store(2, Ordering::Relaxed);

@@ -60,9 +60,9 @@ mod waiting;
 
 use std::sync::{Arc, Mutex};
 
-use windlass::connection::ConnectionEvent;
+use windlass::connection::{ConnectionEvent, Settings};
 use windlass::rabbitmq::{Config, RabbitMq};
-use windlass::{Broker, Error};
+use windlass::{Broker, Connector, Error};
 use windlass_integration as support;
 
 use support::rabbit::Node;
@@ -82,13 +82,12 @@ async fn broker_with(queue: &str) -> (&'static Node, Broker) {
 async fn broker_with_losses() -> (Broker, Arc<Mutex<Vec<Error>>>) {
     let lost = Arc::new(Mutex::new(Vec::new()));
     let errors = Arc::clone(&lost);
-    let config = Config::from_uri(&Node::shared().await.uri()).unwrap();
-    let rabbit = RabbitMq::new(config).on_event(move |event| {
+    let connector = Connector::new(Settings::new(Node::shared().await.uri())).on_event(move |event| {
         if let ConnectionEvent::Lost { error, .. } = event {
             errors.lock().unwrap().push(error);
         }
     });
-    (rabbit.connect().await.unwrap(), lost)
+    (connector.connect().await.unwrap(), lost)
 }
 
 async fn until_ready(broker: &Broker, queue: &str, count: u64) {

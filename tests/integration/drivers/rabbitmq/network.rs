@@ -9,10 +9,10 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, MutexGuard, OnceCell, watch};
 use windlass::clock::{Clock, SystemClock, within};
-use windlass::connection::ConnectionEvent;
+use windlass::connection::{ConnectionEvent, Credentials, Settings};
 use windlass::rabbitmq::{Config, RabbitMq};
 use windlass::source::{Health, Nack};
-use windlass::{Broker, ErrorKind, Message};
+use windlass::{Broker, Connector, Error, ErrorKind, Message};
 
 use crate::support::ledger::Ledger;
 use crate::support::rabbit::{Node, Options};
@@ -35,20 +35,19 @@ pub(crate) struct Proxied {
 }
 
 impl Proxied {
-    pub(crate) async fn new(queue: &str, edit: impl FnOnce(&mut Config)) -> Self {
+    pub(crate) async fn new(queue: &str, parameters: &str) -> Self {
         let (node, direct) = broker_with(queue).await;
-        Self::on(node, direct, edit).await
+        Self::on(node, direct, parameters).await
     }
 
-    async fn on(node: &Node, direct: Broker, edit: impl FnOnce(&mut Config)) -> Self {
+    async fn on(node: &Node, direct: Broker, parameters: &str) -> Self {
         let proxy = Proxy::start(node.amqp_port());
-        let mut config = Config::from_uri(&node.uri_at(proxy.port())).unwrap();
-        edit(&mut config);
+        let settings = Settings::new(format!("{}{parameters}", node.uri_at(proxy.port())));
         let (count, lost) = watch::channel(0);
-        let rabbit = RabbitMq::new(config).on_event(move |event| {
+        let connector = Connector::new(settings).on_event(move |event| {
             count.send_modify(|lost| *lost += u32::from(matches!(event, ConnectionEvent::Lost { .. })));
         });
-        Self { broker: rabbit.connect().await.unwrap(), proxy, direct, lost }
+        Self { broker: connector.connect().await.unwrap(), proxy, direct, lost }
     }
 
     async fn until_lost(&mut self) {
@@ -66,7 +65,7 @@ async fn breakable() -> MutexGuard<'static, Node> {
 
 #[tokio::test]
 async fn a_delivery_that_is_cut_at_any_byte_is_handled() {
-    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-delivery", |_| {}).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-delivery", "").await;
     let ledger = Ledger::default();
     let _consumer = ledger.consume(&broker, "cut-delivery").await;
     for number in 0..20 {
@@ -79,7 +78,7 @@ async fn a_delivery_that_is_cut_at_any_byte_is_handled() {
 
 #[tokio::test]
 async fn a_message_comes_again_if_its_ack_is_cut_at_any_byte() {
-    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-ack", |_| {}).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-ack", "").await;
     let source = broker.source("cut-ack").await.unwrap();
     for bytes in (0..ACK).step_by(2) {
         direct.publish("cut-ack", Message::new("{}").with_id(bytes.to_string())).await.unwrap();
@@ -99,7 +98,7 @@ async fn a_message_comes_again_if_its_ack_is_cut_at_any_byte() {
 
 #[tokio::test]
 async fn a_publish_that_is_cut_at_any_byte_is_unconfirmed() {
-    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-publish", |_| {}).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-publish", "").await;
     let publish = async || broker.publish("cut-publish", "{}").await;
     publish().await.unwrap();
     let before = proxy.counts().to_broker;
@@ -122,7 +121,7 @@ async fn a_publish_that_is_cut_at_any_byte_is_unconfirmed() {
 
 #[tokio::test]
 async fn a_connect_that_is_cut_at_any_byte_is_repeated() {
-    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-connect", |_| {}).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("cut-connect", "").await;
     let ledger = Ledger::default();
     let _consumer = ledger.consume(&broker, "cut-connect").await;
     let places =
@@ -144,7 +143,7 @@ async fn a_connect_that_is_cut_at_any_byte_is_repeated() {
 async fn a_silent_network_is_noticed_by_the_heartbeat() {
     let silence = async |direction: Direction| {
         let queue = format!("silent-{direction:?}");
-        let mut proxied = Proxied::new(&queue, |config| config.heartbeat_seconds = 1).await;
+        let mut proxied = Proxied::new(&queue, "?heartbeat=1").await;
         let ledger = Ledger::default();
         let _consumer = ledger.consume(&proxied.broker, &queue).await;
         proxied.direct.publish(&queue, "1").await.unwrap();
@@ -161,8 +160,7 @@ async fn a_silent_network_is_noticed_by_the_heartbeat() {
 /// The engine gives up on a call after 10 s, and starts the next one while the first one still runs.
 #[tokio::test]
 async fn no_message_is_stuck_after_a_network_pause_of_10_seconds() {
-    let Proxied { proxy, broker, direct, .. } =
-        Proxied::new("pause", |config| config.heartbeat_seconds = 60).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("pause", "?heartbeat=60").await;
     let source = broker.source("pause").await.unwrap();
     direct.publish("pause", "{}").await.unwrap();
     let first = receive(&source).await;
@@ -184,7 +182,7 @@ async fn no_message_is_stuck_after_a_network_pause_of_10_seconds() {
 
 #[tokio::test]
 async fn a_claim_on_a_silent_broker_fails() {
-    let Proxied { proxy, broker, .. } = Proxied::new("unused", |config| config.heartbeat_seconds = 60).await;
+    let Proxied { proxy, broker, .. } = Proxied::new("unused", "?heartbeat=60").await;
     proxy.stall(Direction::ToClient, true);
     let error = bounded("the claim fails", broker.claim("unanswered")).await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
@@ -212,7 +210,7 @@ async fn a_silent_host_is_skipped() {
 
 #[tokio::test]
 async fn closing_does_not_wait_for_a_silent_broker() {
-    let Proxied { proxy, broker, direct, .. } = Proxied::new("silent", |_| {}).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("silent", "").await;
     let source = broker.source("silent").await.unwrap();
     direct.publish("silent", "{}").await.unwrap();
     let _held = receive(&source).await;
@@ -227,7 +225,7 @@ async fn closing_does_not_wait_for_a_silent_broker() {
 
 #[tokio::test]
 async fn closing_during_a_connect_leaves_no_connection_open() {
-    let Proxied { proxy, broker, .. } = Proxied::new("connecting", |_| {}).await;
+    let Proxied { proxy, broker, .. } = Proxied::new("connecting", "").await;
     let source = broker.source("connecting").await.unwrap();
     let received = tokio::spawn(async move { while source.receive().await.unwrap_err().is_transient() {} });
     proxy.stall(Direction::ToClient, true);
@@ -245,8 +243,7 @@ async fn closing_during_a_connect_leaves_no_connection_open() {
 /// The engine gives up on closing after some seconds, and the call that starts the consumer goes on.
 #[tokio::test]
 async fn a_source_that_is_closed_while_it_starts_keeps_no_message() {
-    let Proxied { proxy, broker, direct, .. } =
-        Proxied::new("starting", |config| config.heartbeat_seconds = 60).await;
+    let Proxied { proxy, broker, direct, .. } = Proxied::new("starting", "?heartbeat=60").await;
     let source = broker.source("starting").await.unwrap();
     direct.publish("starting", "{}").await.unwrap();
     proxy.stall(Direction::ToClient, true);
@@ -265,7 +262,7 @@ async fn a_source_that_is_closed_while_it_starts_keeps_no_message() {
 #[tokio::test]
 async fn a_consumer_reconnects_after_an_operator_closed_its_connection() {
     let (node, direct) = broker_with("operator").await;
-    let mut proxied = Proxied::on(node, direct, |config| config.name = "operated".to_owned()).await;
+    let mut proxied = Proxied::on(node, direct, "?connection_name=operated").await;
     let ledger = Ledger::default();
     let _consumer = ledger.consume(&proxied.broker, "operator").await;
     let management = node.management();
@@ -276,18 +273,20 @@ async fn a_consumer_reconnects_after_an_operator_closed_its_connection() {
     ledger.until(1).await;
 }
 
-/// For example, a certificate that is being replaced.
+/// For example, a file with a password that is being replaced.
 #[tokio::test]
-async fn a_consumer_outlives_settings_that_cannot_be_read() {
+async fn a_consumer_outlives_credentials_that_cannot_be_read() {
     let (node, direct) = broker_with("unreadable-settings").await;
     let proxy = Proxy::start(node.amqp_port());
     let (valid, uri) = (Arc::new(AtomicBool::new(true)), node.uri_at(proxy.port()));
     let is_valid = Arc::clone(&valid);
-    let settings = move || {
-        let uri = if is_valid.load(Ordering::Relaxed) { &*uri } else { "invalid" };
-        std::future::ready(Config::from_uri(uri))
+    let login = move || {
+        std::future::ready(match is_valid.load(Ordering::Relaxed) {
+            true => Ok(Credentials::new("guest")),
+            false => Err(Error::new(ErrorKind::Invalid, "read the password")),
+        })
     };
-    let broker = RabbitMq::with_config(settings).connect().await.unwrap();
+    let broker = Connector::new(Settings::new(uri)).credentials(login).connect().await.unwrap();
     let ledger = Ledger::default();
     let consumer = ledger.consume(&broker, "unreadable-settings").await;
     valid.store(false, Ordering::Relaxed);
@@ -320,7 +319,7 @@ async fn unsettled_deliveries_are_counted_without_a_frame_limit() {
     let direct = windlass::open(&node.uri()).await.unwrap();
     direct.create_queue("unlimited").await.unwrap();
     direct.publish("unlimited", "{}").await.unwrap();
-    let Proxied { proxy, broker, .. } = Proxied::on(&node, direct, |_| {}).await;
+    let Proxied { proxy, broker, .. } = Proxied::on(&node, direct, "").await;
     let source = broker.source("unlimited").await.unwrap();
     let _held = receive(&source).await;
     proxy.cut().await;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod broker;
+mod checks;
 mod conformance;
 mod connection;
 mod copies;
@@ -12,7 +13,6 @@ mod faults;
 mod fifo;
 mod gateway;
 mod ledger;
-mod looks;
 mod messages;
 mod mixed;
 mod native;

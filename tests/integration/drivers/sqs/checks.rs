@@ -13,7 +13,7 @@ use crate::plain::Plain;
 use crate::support::{Logs, log_to, receive, until};
 use crate::{broker, shared_server};
 
-/// A source whose gateway follows a rule from the first provoked look on.
+/// A source whose gateway follows a rule from the first provoked check on.
 struct Watched {
     source: Arc<dyn MessageSource>,
     broker: Broker,
@@ -27,7 +27,7 @@ impl Watched {
         let (is_provoked, mut has_failed) = (Arc::new(AtomicBool::new(false)), false);
         let provoked = Arc::clone(&is_provoked);
         let gateway = Gateway::start(move |call| match provoked.load(Relaxed) {
-            // After an error, the next look comes within seconds instead of a minute.
+            // After an error, the next check comes within seconds instead of a minute.
             true if call.action == "ReceiveMessage" && !std::mem::replace(&mut has_failed, true) => {
                 Rule::Reply(error(400, "RequestThrottled"))
             }
@@ -45,8 +45,8 @@ impl Watched {
         }
     }
 
-    /// Lets the source look, and receives until the condition holds.
-    async fn look_until(&self, what: &str, condition: impl Fn() -> bool) {
+    /// Lets the source check, and receives until the condition holds.
+    async fn check_until(&self, what: &str, condition: impl Fn() -> bool) {
         self.is_provoked.store(true, Relaxed);
         let receiving = async {
             loop {
@@ -61,8 +61,8 @@ impl Watched {
         }
     }
 
-    async fn look_for(&self, text: &str) {
-        self.look_until(text, || self.logs.count(text) > 0).await;
+    async fn check_for(&self, text: &str) {
+        self.check_until(text, || self.logs.count(text) > 0).await;
     }
 }
 
@@ -83,7 +83,7 @@ async fn a_new_redrive_policy_moves_no_healthy_message_and_gets_the_dead_letters
     queue.send("healthy").await;
     let held = receive(&watched.source).await;
     queue.set_policy(&target, 1).await;
-    watched.look_for("WARN message=the queue's new redrive policy allows fewer receives").await;
+    watched.check_for("WARN message=the queue's new redrive policy allows fewer receives").await;
     watched.source.nack(held.receipt, Nack::requeue_now("stop")).await.unwrap();
     let again = tokio::select! {
         again = receive(&watched.source) => again,
@@ -92,7 +92,7 @@ async fn a_new_redrive_policy_moves_no_healthy_message_and_gets_the_dead_letters
     watched.source.nack(again.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!(target.count().await, 1);
     queue.set_policy(&target, 2).await;
-    watched.look_for("INFO message=the queue has a new redrive policy").await;
+    watched.check_for("INFO message=the queue has a new redrive policy").await;
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn a_shorter_retention_is_reported_and_the_visibility_timeout_of_the_queue
     });
     let watched = watched.await;
     queue.set("VisibilityTimeout", "0").await;
-    watched.look_for("retention period was shortened").await;
+    watched.check_for("retention period was shortened").await;
     queue.send("{}").await;
     let _delivery = receive(&watched.source).await;
     assert_eq!(watched.broker.stats(&queue.name).await.unwrap().in_flight, Some(1));
@@ -128,7 +128,7 @@ async fn messages_that_sqs_is_about_to_delete_are_reported() {
         })
     });
     queue.send("{}").await;
-    watched.await.look_for("SQS deletes messages after 345600 s").await;
+    watched.await.check_for("SQS deletes messages after 345600 s").await;
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn a_queue_that_was_created_again_is_reported() {
         }
         _ => Rule::Pass,
     });
-    watched.await.look_for("deleted and created again").await;
+    watched.await.check_for("deleted and created again").await;
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn the_quota_of_messages_in_flight_is_reported() {
     let (queue, logs) = (queue("quota").await, Logs::default());
     let _guard = log_to(logs.clone());
     queue.send("{}").await;
-    Watched::open(&queue, &logs, Rule::at_quota).await.look_for("119990 messages are in flight").await;
+    Watched::open(&queue, &logs, Rule::at_quota).await.check_for("119990 messages are in flight").await;
 }
 
 #[tokio::test]
@@ -161,22 +161,22 @@ async fn a_source_that_may_no_longer_read_the_policy_warns_and_keeps_following_i
         _ => Rule::Pass,
     });
     let watched = watched.await;
-    watched.look_for("sqs:GetQueueAttributes").await;
+    watched.check_for("sqs:GetQueueAttributes").await;
     queue.send("{}").await;
     watched.source.nack(receive(&watched.source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!((target.count().await, watched.source.health()), (1, Health::Ready));
 }
 
 #[tokio::test]
-async fn a_look_is_one_request_and_its_throttling_does_not_disturb_the_source() {
+async fn a_check_is_one_request_and_its_throttling_does_not_disturb_the_source() {
     let (queue, logs) = (queue("thrifty").await, Logs::default());
     let _guard = log_to(logs.clone());
     let watched = Watched::open(&queue, &logs, |_| Rule::Pass).await;
     let count = |action| watched.gateway.calls(action).len();
     let lookups = count("GetQueueUrl");
-    watched.look_until("the source looks", || count("GetQueueAttributes") == 2).await;
+    watched.check_until("the source checks", || count("GetQueueAttributes") == 2).await;
     let receives = count("ReceiveMessage");
-    watched.look_until("the look is over", || count("ReceiveMessage") > receives + 1).await;
+    watched.check_until("the check is over", || count("ReceiveMessage") > receives + 1).await;
     assert_eq!((count("GetQueueUrl"), count("GetQueueAttributes")), (lookups, 2));
 
     let throttled = Watched::open(&queue, &logs, |call| match &*call.action {
@@ -184,7 +184,7 @@ async fn a_look_is_one_request_and_its_throttling_does_not_disturb_the_source() 
         _ => Rule::Pass,
     });
     let throttled = throttled.await;
-    throttled.look_for("cannot read the settings").await;
+    throttled.check_for("cannot read the settings").await;
     assert_eq!(throttled.source.health(), Health::Ready);
 }
 
@@ -197,7 +197,7 @@ async fn a_dead_letter_queue_that_is_deleted_later_is_named() {
     queue.send("{}").await;
     let receipt = receive(&source).await.receipt;
     source.nack(receipt, Nack::dead_letter("test")).await.unwrap_err();
-    // Only a source that is in use looks.
+    // Only a source that is in use checks.
     tokio::select! {
         received = source.receive() => panic!("{received:?}"),
         () = until("the queue is named", async || logs.count("dead-lettered will stay in their") == 1) => {}
