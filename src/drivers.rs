@@ -1,7 +1,7 @@
-//! One module for each broker, and the parts that they share. No driver imports another.
+//! One folder for each broker, the parts that they share, and `open`, which picks a driver by its URL.
 //!
-//! The modules are public at the top of the crate. So each log names its target, such as `windlass::redis`.
-//! `contract` describes the shape of a driver.
+//! No driver imports another one, except that the memory broker imitates RabbitMQ with its `facts`. `shared` describes the
+//! shape of a driver. The drivers are public at the top of the crate, so each log names its target, such as `windlass::redis`.
 
 // Each driver shows its page of the manual, which also links to items of optional features.
 #![cfg_attr(
@@ -18,6 +18,7 @@
 
 #[cfg(feature = "json")]
 pub(crate) mod exports;
+pub(crate) mod open;
 pub(crate) mod shared;
 
 #[cfg(feature = "kafka")]
@@ -25,7 +26,6 @@ pub mod kafka;
 pub mod memory;
 #[cfg(feature = "nats")]
 pub mod nats;
-pub(crate) mod open;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub(crate) mod rabbitmq;

@@ -262,7 +262,7 @@ impl Connector {
     }
 }
 
-/// Paused time jumps to the end of each time limit, so the error of the driver would name a wrong cause.
+/// Paused time jumps to the end of each timeout, so the error of the driver would name a wrong cause.
 fn explain_paused_time(error: Error) -> Error {
     if error.kind() != ErrorKind::Timeout || !is_tokio_paused() {
         return error;

@@ -1,8 +1,16 @@
-//! The shape of a built-in driver, and the facts about each broker.
+//! The parts that several drivers share, and the shape that each driver has.
 //!
-//! Built-in drivers implement the same [`Driver`] and [`Backend`](crate::broker::backend::Backend) as those of other crates. A new
-//! argument is a field of a request, and a new fact is a field of `SourceFacts` or `BrokerFacts`. What only built-in
-//! brokers can use is a private field, or a hidden method with a default.
+//! | module | job |
+//! |---|---|
+//! | `facts` | what each kind of broker can do, and what it refuses |
+//! | `connecting` | settings, the choice of a host, the first connect and reconnects |
+//! | `publishing` | timeouts, order and batches of publishes, also during an outage |
+//! | `exclusive` | `claim` and `subscribe`, on brokers without exclusive queues |
+//! | `retention` | the limits for the age and the number of dead letters |
+//!
+//! Built-in drivers implement the same [`Driver`], [`Backend`](crate::engine::Backend) and [`Tools`](crate::engine::Tools) as
+//! those of other crates. A new argument is a field of a request, and a new fact is a field of `SourceFacts` or
+//! `BrokerFacts`. If a built-in driver needs it, it is public.
 //!
 //! A driver has these files, if it has their jobs.
 //!
@@ -16,7 +24,7 @@
 //! | `checks` | finds out if a source can work |
 //! | `publisher` | publishes |
 //! | `browse` | lists queues, and counts and reads their messages |
-//! | `backend` | implements `Backend` |
+//! | `backend` | implements `Backend` and `Tools` |
 //! | `driver` | implements `Driver` |
 //!
 //! The results of `checks` can become wrong while a source is open. So a driver repeats them in [`Driver::check`].
@@ -46,7 +54,7 @@ use crate::engine::{Driver, Engine};
 use crate::error::Result;
 use crate::source::MessageSource;
 
-/// Lets a driver look for the first time, and returns its source.
+/// Runs the first [check](Driver::check) of a driver, and returns its source.
 #[cfg_attr(
     not(any(
         feature = "_socket",

@@ -6,7 +6,7 @@ use crate::markdown::{Link, Page, exists, files, read, split_anchor};
 
 const INDEX: &str = "docs/README.md";
 const MEASUREMENTS: [&str; 2] = ["docs/performance.md", "docs/reference/benchmarks.md"];
-const RUSTDOC_LINKS: &str = "src/guide/links.md";
+const RUSTDOC_LINKS: &str = "src/testing/guide/links.md";
 
 fn manual() -> Vec<Page> {
     let pages = Vec::from_iter(files("docs", ".md").iter().map(|path| Page::read(path)));
@@ -128,7 +128,7 @@ fn doc_comments_and_errors_name_pages_and_sections_that_exist() {
     }
 }
 
-/// rustdoc refuses a link in the index unless `src/guide.rs` has its page.
+/// rustdoc refuses a link in the index unless `src/testing/guide.rs` has its page.
 #[test]
 fn each_page_has_a_title_and_is_in_the_index() {
     let index = Page::read(INDEX);

@@ -84,7 +84,7 @@ impl ConnectRequest {
         self.0.endpoint.tls.as_ref()
     }
 
-    /// Returns the time limit for publishing a message, if it is set.
+    /// Returns the timeout for publishing a message, if it is set.
     pub fn publish_timeout(&self) -> Option<Duration> {
         self.0.endpoint.publish_timeout
     }

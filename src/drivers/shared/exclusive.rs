@@ -18,7 +18,6 @@
 //! owner. The first dead letter creates it.
 
 mod driver;
-mod heartbeat;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(in crate::drivers) mod revival;
 
@@ -26,25 +25,32 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use self::driver::ExclusiveDriver;
-use self::heartbeat::Heartbeat;
 use crate::clock::{Clock, after, within};
-use crate::codec::queue::dead_letter_queue;
+use crate::codec::queue::{dead_letter_queue, taken};
 use crate::engine::{Driver, Engine};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::MessageSource;
 
 const LOG: &str = "windlass::exclusive";
 
-/// The time limit for releasing a queue. It fits into the time that the engine has for closing.
+/// The timeout for releasing a queue. It fits into the time that the engine has for closing.
 const RELEASE_LIMIT: Duration = Duration::from_secs(3);
 
-/// The time limit for one sweep, and the longest time between two.
+/// The timeout for one sweep, and the longest time between two.
 const SWEEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// The timeout for acquiring, renewing or checking a lease. It is shorter than that of the engine for a fetch.
+const CALL_LIMIT: Duration = Duration::from_secs(9);
+
+/// The longest pause after a call that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The right of one source to one queue.
 #[derive(Clone)]
@@ -77,7 +83,7 @@ impl Ownership {
 
 /// Stores the owners of exclusive queues in a broker.
 ///
-/// Each method must check the owner and make its change in one atomic step. A call can be dropped at its time limit, and
+/// Each method must check the owner and make its change in one atomic step. A call can be dropped at its timeout, and
 /// can be repeated after it has succeeded.
 pub(crate) trait Registry: Send + Sync + 'static {
     /// Creates the empty queue with its owner, its topic and its lease. Replaces an expired queue, with its messages.
@@ -239,4 +245,195 @@ impl<R: Registry> Owner<R> {
 
 fn random() -> String {
     Uuid::new_v4().simple().to_string()
+}
+
+/// One unbroken period in which a source owns its queue, as far as this process knows. A loss of the queue begins the next.
+#[derive(Clone)]
+struct Term {
+    /// The number of losses so far. A delivery is valid only in the term of its fetch.
+    number: u64,
+    ownership: Arc<Ownership>,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    /// The broker may or may not have created the queue.
+    Acquiring,
+    /// Counted from the start of the last renewal, so the lease in the broker does not end earlier.
+    HeldUntil(Instant),
+    Released,
+}
+
+struct Heartbeat<R> {
+    owners: Arc<Owners<R>>,
+    /// Ends the task, which then releases the queue.
+    stop: CancellationToken,
+    term: watch::Sender<Term>,
+    /// Held during each call that changes `term`.
+    changing: AsyncMutex<()>,
+    task: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl<R: Registry> Heartbeat<R> {
+    fn start(owners: &Arc<Owners<R>>, ownership: Ownership) -> Arc<Self> {
+        let heartbeat = Arc::new(Self {
+            owners: Arc::clone(owners),
+            stop: owners.closing.child_token(),
+            term: watch::Sender::new(Term {
+                number: 0,
+                ownership: ownership.into(),
+                phase: Phase::Acquiring,
+            }),
+            changing: AsyncMutex::default(),
+            task: Mutex::default(),
+        });
+        heartbeat.keep_running();
+        heartbeat
+    }
+
+    /// Starts the task, unless it runs. It ends with its runtime, and the source may have moved to another one.
+    fn keep_running(self: &Arc<Self>) {
+        let mut task = self.task.lock();
+        if task.as_ref().is_none_or(JoinHandle::is_finished) && !self.stop.is_cancelled() {
+            let heartbeat = Arc::clone(self);
+            *task = Some(self.owners.tasks.spawn(async move {
+                heartbeat.stop.run_until_cancelled(heartbeat.beat()).await;
+                heartbeat.release_or_warn().await;
+            }));
+        }
+    }
+
+    /// Renews three times in each lease, so that one slow call does not lose the queue.
+    async fn beat(&self) {
+        let (interval, mut has_failed) = (self.owners.lease / 3, false);
+        loop {
+            self.owners.clock.sleep(if has_failed { RETRY_PAUSE.min(interval / 2) } else { interval }).await;
+            let refreshed = self.refresh().await;
+            if let (Err(error), false) = (&refreshed, has_failed) {
+                let (term, error) = (self.current(), Chain(error));
+                let queue = term.ownership.name();
+                tracing::warn!(
+                    target: LOG, queue, error = %Escaped(&error),
+                    "failed to renew the lease on the exclusive queue; retrying; if the lease expires \
+                     first, the queue and its messages will be deleted"
+                );
+            }
+            has_failed = refreshed.is_err();
+            if !has_failed {
+                self.owners.sweep();
+            }
+        }
+    }
+
+    fn current(&self) -> Term {
+        self.term.borrow().clone()
+    }
+
+    /// Returns the term if its lease has not ended.
+    fn held(&self) -> Option<Term> {
+        let (now, term) = (self.owners.clock.now(), self.current());
+        matches!(term.phase, Phase::HeldUntil(end) if now < end).then_some(term)
+    }
+
+    /// Returns the term. Asks the broker only if the queue may be lost.
+    async fn hold(&self) -> Result<Term> {
+        match self.held() {
+            Some(term) => Ok(term),
+            None => self.refresh().await,
+        }
+    }
+
+    /// Creates the queue for the first time.
+    async fn acquire(&self) -> Result<()> {
+        let _changing = self.changing.lock().await;
+        let ownership = self.current().ownership;
+        let error = match self.extend(ownership.operation(), self.owners.registry.acquire(&ownership)).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => taken(ownership.operation(), &ownership.queue),
+            Err(error) => error,
+        };
+        // Only a call without a reply may have left a queue to release.
+        if !matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Other) {
+            self.term.send_modify(|term| term.phase = Phase::Released);
+        }
+        Err(error)
+    }
+
+    /// Renews the lease, or creates the queue again. Errors are transient, because an open source keeps trying.
+    async fn refresh(&self) -> Result<Term> {
+        let _changing = self.changing.lock().await;
+        let Term { ownership, phase, .. } = self.current();
+        if phase == Phase::Released || self.stop.is_cancelled() {
+            return Err(Error::new(ErrorKind::Closed, "receive"));
+        }
+        let (registry, transient) = (&self.owners.registry, |error: Error| error.with_transient(true));
+        if phase != Phase::Acquiring {
+            if self.extend("renew", registry.renew(&ownership)).await.map_err(transient)? {
+                return Ok(self.current());
+            }
+            self.note_loss(&ownership);
+        }
+        let ownership = self.current().ownership;
+        if !self.extend(ownership.operation(), registry.acquire(&ownership)).await.map_err(transient)? {
+            let text = "this consumer lost its exclusive queue, and a new queue has been created with the same \
+                 name; the consumer will resume automatically once the new queue is deleted";
+            let error = Error::new(ErrorKind::AlreadyClaimed, "receive").with_message(text);
+            return Err(transient(error.with_context("queue", &ownership.queue)));
+        }
+        tracing::info!(target: LOG, queue = ownership.name(), "recreated the exclusive queue");
+        Ok(self.current())
+    }
+
+    /// Runs a call that starts the lease if it returns true.
+    async fn extend(
+        &self,
+        operation: &'static str,
+        call: impl Future<Output = Result<bool>>,
+    ) -> Result<bool> {
+        let end = after(self.owners.clock.now(), self.owners.lease);
+        let is_held = self.owners.limit(operation, CALL_LIMIT, call).await?;
+        if is_held {
+            self.term.send_modify(|term| term.phase = Phase::HeldUntil(end));
+        }
+        Ok(is_held)
+    }
+
+    fn note_loss(&self, ownership: &Ownership) {
+        tracing::warn!(
+            target: LOG,
+            queue = ownership.name(),
+            "this consumer has missed messages, because its exclusive queue expired or was deleted; \
+             recreating the queue; to survive longer outages, raise `lease_ms`"
+        );
+        let ownership = Arc::new(Ownership { owner: random(), ..ownership.clone() });
+        self.term
+            .send_modify(|term| *term = Term { number: term.number + 1, ownership, phase: Phase::Acquiring });
+    }
+
+    /// Deletes the queue if it is still ours. Only the first call asks the broker.
+    async fn release(&self) -> Result<()> {
+        let release = async {
+            let _changing = self.changing.lock().await;
+            let Term { ownership, phase, .. } = self.current();
+            if phase == Phase::Released {
+                return Ok(());
+            }
+            self.term.send_modify(|term| term.phase = Phase::Released);
+            self.owners.registry.release(&ownership).await
+        };
+        self.owners.limit("close", RELEASE_LIMIT, release).await
+    }
+
+    async fn release_or_warn(&self) {
+        if let Err(error) = self.release().await {
+            let (term, error) = (self.current(), Chain(&error));
+            let queue = term.ownership.name();
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(&error),
+                "failed to delete the exclusive queue on close; no action is needed, because the queue is \
+                 removed automatically after its lease expires"
+            );
+        }
+    }
 }

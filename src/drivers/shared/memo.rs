@@ -1,4 +1,4 @@
-//! Shares a costly answer of the broker among the queues of one count.
+//! Caches a costly reply of the broker for a second, so that an overview of many queues sends the request only once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl<T> Default for Memo<T> {
 }
 
 impl<T> Memo<T> {
-    /// Returns the recent answer, or else awaits `ask`, which must have a time limit. Other callers wait meanwhile.
+    /// Returns the recent answer, or else awaits `ask`, which must have a timeout. Other callers wait meanwhile.
     pub(crate) async fn get(&self, question: &str, ask: impl Future<Output = T>) -> Arc<T> {
         let mut answers = self.0.lock().await;
         answers.retain(|_, (end, _)| SystemClock.now() < *end);

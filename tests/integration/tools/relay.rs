@@ -83,7 +83,7 @@ async fn a_relay_waits_for_its_destination_and_keeps_the_order_of_each_key() {
             .await
             .unwrap();
     }
-    let module = include_str!("../../../src/outbox.rs");
+    let module = include_str!("../../../src/transaction/outbox.rs");
     let by_hand = module.lines().find_map(|line| line.strip_prefix("//! SELECT")).unwrap();
     client.batch_execute(&format!("SELECT{by_hand}")).await.unwrap();
 

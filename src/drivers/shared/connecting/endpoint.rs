@@ -14,13 +14,13 @@ use crate::network::connection::{Compression, ConnectionEvent, Credentials, Sett
 use crate::network::small_file;
 use crate::network::url::{Host, Url, invalid};
 
-/// The time limit for the credentials function.
+/// The timeout for the credentials function.
 const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
 
 pub(crate) type GetCredentials = Arc<dyn Fn() -> BoxFuture<'static, Result<Credentials>> + Send + Sync>;
 pub(crate) type OnEvent = Arc<dyn Fn(ConnectionEvent) + Send + Sync>;
 
-/// The default time limit for the first connection. It is long, because services often start with their broker.
+/// The default timeout for the first connection. It is long, because services often start with their broker.
 pub(crate) const STARTUP_LIMIT: Duration = Duration::from_secs(30);
 
 /// What a SQL driver does when it connects, and finds an old schema.

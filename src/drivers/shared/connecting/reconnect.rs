@@ -43,7 +43,7 @@ impl<L: Link> State<L> {
 }
 
 impl<L: Link> Reconnecting<L> {
-    /// Creates a connection that is not open yet. `connect` must have a time limit.
+    /// Creates a connection that is not open yet. `connect` must have a timeout.
     pub(crate) fn new<F: Future<Output = Result<L>> + Send + 'static>(
         dialer: &Arc<Dialer>,
         connect: impl Fn() -> F + Send + Sync + 'static,
@@ -114,7 +114,7 @@ impl<L: Link> Reconnecting<L> {
         Some(link)
     }
 
-    /// Stops connecting for good. Returns the connection if it is usable, for an orderly end.
+    /// Stops connecting permanently. Returns the connection if it is usable, for an orderly end.
     #[cfg_attr(not(any(feature = "_socket", feature = "postgres")), allow(dead_code))]
     pub(crate) fn close(&self) -> Option<Arc<L>> {
         let last = replace(&mut *self.lock(), State::Closed);

@@ -4,8 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use super::heartbeat::{CALL_LIMIT, Term};
-use super::{LOG, Owner, Registry};
+use super::{CALL_LIMIT, LOG, Owner, Registry, Term};
 use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
@@ -63,7 +62,7 @@ impl<R: Registry, D: Driver> Driver for ExclusiveDriver<R, D> {
 
     fn facts(&self) -> SourceFacts {
         let facts = self.inner.facts();
-        // A new queue needs a new look, as a new connection does.
+        // A new queue needs a new check, as a new connection does.
         SourceFacts {
             lost_connections: facts.lost_connections + self.term_number(),
             is_subscriber: self.owner.ownership.topic.is_some(),

@@ -1,6 +1,6 @@
 //! Sends publishes that wait together in one request, for brokers where each request is expensive.
 //!
-//! The time limits and the errors are those of a [`Window`](super::window::Window), which drivers use that pipeline
+//! The timeouts and the errors are those of a [`Window`](super::window::Window), which drivers use that pipeline
 //! single messages.
 
 mod backlog;
@@ -34,7 +34,7 @@ pub(crate) trait Outlet: Send + Sync + 'static {
 
     const LIMITS: Limits;
 
-    /// Connects within a time limit, unless the connection is open. Must send no message. It is called again during an
+    /// Connects within a timeout, unless the connection is open. Must send no message. It is called again during an
     /// outage.
     fn connect(&self) -> impl Future<Output = Result<Self::Link>> + Send;
 
@@ -65,7 +65,7 @@ pub(crate) trait Outlet: Send + Sync + 'static {
 
 type Reply = oneshot::Sender<Result<()>>;
 
-/// The callers of a batch that still wait, each with the end of its time limit. They belong to its last messages.
+/// The callers of a batch that still wait, each with the end of its timeout. They belong to its last messages.
 type Callers = VecDeque<(Reply, Instant)>;
 
 /// Publishes messages in batches. A task sends them while there are any, so that no caller depends on another one.
@@ -83,7 +83,7 @@ struct Shared<O: Outlet> {
 }
 
 impl<O: Outlet> Batcher<O> {
-    /// Creates a batcher. `limit` is the time limit of each message.
+    /// Creates a batcher. `limit` is the timeout of each message.
     pub(crate) fn new(outlet: O, limit: Duration) -> Self {
         let backlog = Mutex::new(Backlog::new(O::LIMITS, limit, SystemClock.now()));
         let shared = Shared { outlet, backlog, outage: Outage::default(), changed: Notify::new() };
@@ -106,7 +106,7 @@ impl<O: Outlet> Batcher<O> {
             shared.changed.notify_one();
         }
         let result = loop {
-            // Once the message is sent, the task keeps its time limit.
+            // Once the message is sent, the task keeps its timeout.
             let Some(end) = shared.lock().end_of(ticket) else { break result.await };
             if end <= SystemClock.now() && shared.withdraw(ticket) {
                 return Err(shared.outage.timed_out(started));
@@ -180,7 +180,7 @@ impl<O: Outlet> Shared<O> {
         }
     }
 
-    /// Sends a batch, and replies to each caller within its time limit.
+    /// Sends a batch, and replies to each caller within its timeout.
     async fn send(&self, mut link: O::Link, Batch { mut items, callers, sent_at }: Batch<O::Item, Reply>) {
         let (mut callers, mut withdrawn) = (Callers::from(callers), Vec::new());
         let results = loop {
@@ -228,7 +228,7 @@ impl<O: Outlet> Shared<O> {
         results.first().filter(|_| results.iter().all(is_held_up))?.clone().err()
     }
 
-    /// Waits for the end of the outage that a batch has met, within the time limits of its callers.
+    /// Waits for the end of the outage that a batch has met, within the timeouts of its callers.
     async fn reconnect(&self, cause: Error, callers: &mut Callers, sent_at: Instant) -> Result<O::Link> {
         let connecting = pin!(async {
             self.outage.pause_after(cause, &mut 0).await?;

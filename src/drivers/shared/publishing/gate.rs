@@ -29,7 +29,7 @@ pub(crate) enum OnOutage {
     Fail,
 }
 
-/// The way of a publish to its broker.
+/// The connection that a publish needs, and the line in which it waits for that.
 #[derive(Clone, Copy)]
 pub(crate) struct Route<'a> {
     /// Publishes with the same name wait in one line.
@@ -39,13 +39,15 @@ pub(crate) struct Route<'a> {
     pub(crate) on_outage: OnOutage,
 }
 
-/// The rank and the start of a publish.
+/// The position of a publish in the order of all publishes, and the time at which it started.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrival {
     ticket: Ticket,
     pub(crate) time: Instant,
 }
 
+/// The publishes of one connection that wait for it. A publish must not be sent while an earlier one of its line waits, or a
+/// reconnect would reorder them.
 #[derive(Default)]
 pub(crate) struct Gate {
     line: Line,
@@ -97,7 +99,7 @@ impl Gate {
         let joined_at = SystemClock.now();
         loop {
             spot.until_first().await;
-            // One refused login answers all the publishes that have waited for it.
+            // One refused login fails all the publishes that have waited for it.
             if let Some(refusal) = self.outage.error_since(joined_at).filter(|error| !is_outage(error)) {
                 return Err(refusal);
             }

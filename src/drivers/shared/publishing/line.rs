@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::outcome::until;
 use crate::clock::{Clock, SystemClock};
 
-/// The rank of a publish. Later ones have higher numbers.
+/// The position of a publish in the order. Later ones have higher numbers.
 pub(crate) type Ticket = u64;
 
 /// The waiting publishes of each destination. No destination has an empty entry.
@@ -24,6 +24,7 @@ struct Entry {
     moved_up: Arc<Notify>,
 }
 
+/// A FIFO queue of waiting publishes for each destination. It has only their tickets: the messages stay with their callers.
 #[derive(Default)]
 pub(crate) struct Line {
     tickets: AtomicU64,
@@ -35,7 +36,7 @@ impl Line {
         self.waiting.lock()
     }
 
-    /// Returns the rank of a new publish.
+    /// Returns the ticket of a new publish.
     pub(crate) fn ticket(&self) -> Ticket {
         self.tickets.fetch_add(1, Ordering::Relaxed)
     }

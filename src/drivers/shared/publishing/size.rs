@@ -5,7 +5,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Returns a lasting refusal if `size` exceeds `limit`.
+/// Returns a permanent `Refused` if `size` exceeds `limit`.
 ///
 /// The limit must be certain: either no setting can raise it, or the broker or the user has stated it.
 pub(crate) fn check_size(operation: &'static str, size: usize, limit: usize, fix: &str) -> Result<()> {

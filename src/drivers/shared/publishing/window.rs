@@ -1,15 +1,19 @@
-//! Limits the number of unconfirmed messages and the time for publishing.
-
-mod places;
+//! Limits the number of unconfirmed publishes, and applies their timeout. For drivers that pipeline single messages.
+//!
+//! A publish first takes a [`Place`] in the window, which bounds the load on the broker. It then passes the [`Gate`], which
+//! holds it back while there is no connection, and is sent. Both steps keep the order in which the publishes have started.
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use futures::future::lazy;
+use futures::{pending, poll};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{AcquireError, Semaphore, SemaphorePermit};
 
-pub(crate) use self::places::Place;
-use self::places::Places;
 use super::gate::{Arrival, Gate, Route};
 use super::outcome::{after_sending, not_answered, until};
 use crate::clock::{Clock, SystemClock, after};
@@ -17,7 +21,7 @@ use crate::error::Result;
 
 /// The messages that are being published.
 ///
-/// The time limit of a waiting message starts again with each confirmation. So a burst does not exceed it, and all
+/// The timeout of a waiting message starts again with each confirmation. So a burst does not exceed it, and all
 /// messages fail in time if the broker is silent.
 pub(crate) struct Window {
     size: u32,
@@ -82,7 +86,7 @@ impl Window {
         Ok(())
     }
 
-    /// Waits for a place. Returns it with the end of the time limit.
+    /// Waits for a place. Returns it with the end of the timeout.
     async fn enter(&self, arrival: Arrival, limit: Duration, weight: u32) -> Result<(Place, Instant)> {
         let started = arrival.time;
         let end = || after(started.max(*self.confirmed_at.lock()), limit);
@@ -94,6 +98,104 @@ impl Window {
                 None => {}
             }
         }
+    }
+}
+
+struct Places {
+    free: Semaphore,
+    /// The number of messages in [`take`](Self::take), including those that have a place and have not resumed yet.
+    waiters: AtomicUsize,
+    /// Held while messages are woken. The semaphore wakes them outside of its own lock, so two threads could mix them up.
+    waking: Mutex<()>,
+}
+
+impl Places {
+    fn new(count: u32) -> Arc<Self> {
+        Arc::new(Self {
+            free: Semaphore::new(count as usize),
+            waiters: AtomicUsize::new(0),
+            waking: Mutex::new(()),
+        })
+    }
+
+    #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
+    fn available(&self) -> usize {
+        self.free.available_permits()
+    }
+
+    /// Takes `weight` places, if they are free and no earlier message would be overtaken.
+    fn try_take(self: &Arc<Self>, weight: u32) -> Option<Place> {
+        if self.waiters.load(Ordering::Relaxed) > 0 {
+            return None;
+        }
+        self.free.try_acquire_many(weight).ok().map(|permit| self.occupy(permit))
+    }
+
+    /// Waits for `weight` places. Always yields, so that the messages that were woken earlier resume first.
+    async fn take(self: &Arc<Self>, weight: u32) -> Result<Place, AcquireError> {
+        let _waiter = Waiter::new(&self.waiters);
+        let mut acquiring = pin!(self.free.acquire_many(weight));
+        match poll!(acquiring.as_mut()) {
+            Poll::Ready(permit) => {
+                let place = self.occupy(permit?);
+                self.yield_in_order().await;
+                Ok(place)
+            }
+            Poll::Pending => {
+                // The semaphore has the waker. A second poll could find places that another thread has just freed.
+                pending!();
+                Ok(self.occupy(acquiring.await?))
+            }
+        }
+    }
+
+    /// Wakes the caller at once, and yields. tokio's `yield_now` wakes it later, and in another order.
+    async fn yield_in_order(&self) {
+        lazy(|context| {
+            let _waking = self.lock_waking();
+            context.waker().wake_by_ref();
+        })
+        .await;
+        pending!();
+    }
+
+    fn occupy(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Place {
+        let weight = permit.num_permits();
+        permit.forget();
+        Place { places: Arc::clone(self), weight }
+    }
+
+    fn lock_waking(&self) -> MutexGuard<'_, ()> {
+        self.waking.lock()
+    }
+}
+
+/// The room that a message has in a [`Window`](Window). Dropping it lets the next messages in.
+pub(crate) struct Place {
+    places: Arc<Places>,
+    weight: usize,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let _waking = self.places.lock_waking();
+        self.places.free.add_permits(self.weight);
+    }
+}
+
+/// Counts a message until it resumes, or its caller gives up.
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl<'a> Waiter<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

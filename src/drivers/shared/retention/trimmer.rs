@@ -32,7 +32,7 @@ const GAP: Duration = Duration::from_millis(100);
 /// The pause after a failed trim.
 const RETRY_GAP: Duration = Duration::from_secs(5);
 
-/// The time limit for one batch.
+/// The timeout for one batch.
 const BATCH_LIMIT: Duration = Duration::from_secs(30);
 
 /// The time for which a closing source waits for its last trim.
@@ -108,7 +108,7 @@ impl Trimmer {
         Self { signals, task: Mutex::new(Some(task)) }
     }
 
-    /// Asks for a trim, and returns at once. Call it after each successful look, and after storing dead letters.
+    /// Asks for a trim, and returns at once. Call it after each successful check, and after storing dead letters.
     pub(crate) fn wake(&self) {
         self.signals.wanted.notify_one();
     }
@@ -117,7 +117,7 @@ impl Trimmer {
     pub(crate) async fn close(&self) {
         self.signals.closing.cancel();
         let Some(task) = self.task.lock().take() else { return };
-        // After the time limit, the next source of the queue deletes the rest.
+        // After the timeout, the next source of the queue deletes the rest.
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
             tracing::warn!(
                 target: LOG, error = %Escaped(&error),

@@ -37,7 +37,7 @@ pub(super) type Ticket = u64;
 
 pub(super) struct Batch<I, C> {
     pub(super) items: Vec<I>,
-    /// The caller of each item, with the end of its time limit. These times never fall.
+    /// The caller of each item, with the end of its timeout. These times never fall.
     pub(super) callers: Vec<(C, Instant)>,
     pub(super) sent_at: Instant,
 }
@@ -54,7 +54,7 @@ struct Entry<I, C> {
 pub(super) struct Backlog<I, C> {
     limits: Limits,
     time_limit: Duration,
-    /// The number of messages in flight from which no batch starts. It keeps them within their time limit.
+    /// The number of messages in flight from which no batch starts. It keeps them within their timeout.
     capacity: usize,
     unconfirmed: usize,
     waiting: BTreeMap<Ticket, Entry<I, C>>,
@@ -116,12 +116,12 @@ impl<I: Item, C> Backlog<I, C> {
         self.remove_before(self.next_ticket)
     }
 
-    /// Returns the end of the time limit of a message, if it still waits.
+    /// Returns the end of the timeout of a message, if it still waits.
     pub(super) fn end_of(&self, ticket: Ticket) -> Option<Instant> {
         self.waiting.get(&ticket).map(|entry| self.end(entry))
     }
 
-    /// The time limit starts again with each confirmation. So a burst does not exceed it.
+    /// The timeout starts again with each confirmation. So a burst does not exceed it.
     fn end(&self, entry: &Entry<I, C>) -> Instant {
         after(entry.since.max(self.confirmed_at), self.time_limit)
     }
