@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use super::connection::{LIMIT, Session};
+use super::connection::{REPLY_TIMEOUT, Session};
 use super::errors::{Refusal, reserved_key, unready};
 use super::names;
 use super::wire::Frame;
@@ -22,13 +22,13 @@ use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time after which a question is asked again. During an election, no server answers it.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a message is sent again to a stream without a leader.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time for which [`Api::through_election`] waits for a leader. A planned change takes far less.
-const ELECTION_LIMIT: Duration = Duration::from_secs(2);
+/// The time for which [`Api::retry_during_election`] waits for a leader. A planned change takes far less.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The entry in the metadata of a consumer or a stream that names the source of a claim or of a subscription.
 pub(super) const OWNER: &str = "windlass_owner";
@@ -61,7 +61,7 @@ pub(super) struct Stream {
     #[serde(skip)]
     original: Map<String, Value>,
     #[serde(skip)]
-    pub(super) content: Content,
+    pub(super) content: StreamState,
     #[serde(skip)]
     pub(super) is_in_cluster: bool,
 }
@@ -69,7 +69,7 @@ pub(super) struct Stream {
 /// The messages that a stream has.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Content {
+pub(super) struct StreamState {
     pub(super) messages: i64,
     pub(super) bytes: i64,
     pub(super) first_seq: u64,
@@ -103,7 +103,7 @@ impl Stream {
     }
 
     pub(super) fn is_claim(&self) -> bool {
-        self.retention == "interest" && self.subjects.contains(&names::claim_mark(&self.name))
+        self.retention == "interest" && self.subjects.contains(&names::claim_subject(&self.name))
     }
 }
 
@@ -112,7 +112,7 @@ struct StreamInfo {
     #[serde(deserialize_with = "with_original")]
     config: Stream,
     #[serde(default)]
-    state: Content,
+    state: StreamState,
     #[serde(default)]
     cluster: Placement,
 }
@@ -245,7 +245,7 @@ fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {
 
 /// The reply of a stream to a new message.
 #[derive(Clone, Copy, Default, Deserialize)]
-pub(super) struct Confirmation {
+pub(super) struct PubAck {
     pub(super) seq: u64,
     /// True if the stream has dropped the message. The sequence is then that of the first one with its id.
     #[serde(default)]
@@ -286,11 +286,11 @@ impl Api<'_> {
     }
 
     /// Repeats a step that stores messages through a planned change of the leader.
-    pub(super) async fn through_election<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn retry_during_election<T, F: Future<Output = Result<T>>>(
         self,
         store: impl Fn() -> F,
     ) -> Result<T> {
-        let end = after(SystemClock.now(), ELECTION_LIMIT);
+        let end = after(SystemClock.now(), ELECTION_TIMEOUT);
         let may_wait = || self.session.has_peers() && SystemClock.now() < end;
         loop {
             match store().await {
@@ -311,12 +311,7 @@ impl Api<'_> {
     ///
     /// Returns `None` if a stream with replicas has reserved the `Nats-Msg-Id` for a message that it has not stored. That
     /// message can still fail, so this one is no duplicate yet.
-    pub(super) async fn confirm(
-        self,
-        subject: Bytes,
-        headers: &[u8],
-        body: Bytes,
-    ) -> Result<Option<Confirmation>> {
+    pub(super) async fn confirm(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<Option<PubAck>> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
         check_size(
             self.operation,
@@ -326,7 +321,7 @@ impl Api<'_> {
         )?;
         match self.request(subject, headers, body).await {
             // The reply of NATS 2.10.
-            Ok(Confirmation { seq: 0, duplicate: true }) => Ok(None),
+            Ok(PubAck { seq: 0, duplicate: true }) => Ok(None),
             Err(error) if Refusal::is(&error, &[Refusal::DUPLICATE_IN_FLIGHT]) => Ok(None),
             reply => reply.map(Some),
         }
@@ -348,12 +343,13 @@ impl Api<'_> {
         let may_repeat = self.session.has_peers()
             && (is_idempotent || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
         // Earlier requests stay open, because their replies may only be slow.
-        let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
+        let (mut requests, rounds) =
+            (FuturesUnordered::new(), REPLY_TIMEOUT.div_duration_f32(RESEND_INTERVAL) as u32);
         for round in 0..rounds {
             if round == 0 || may_repeat {
                 requests.push(self.request(subject.clone().into(), b"", body.clone()));
             }
-            match self.session.unless_silent(ASK_AGAIN, requests.next()).await.flatten() {
+            match self.session.await_reply(RESEND_INTERVAL, requests.next()).await.flatten() {
                 Some(Err(error)) if Refusal::is(&error, expected) => return Ok(None),
                 Some(reply) => return reply.map(Some).map_err(|error| self.explain(error)),
                 None => {}
@@ -467,9 +463,9 @@ impl Api<'_> {
         // If several processes create it at once, a cluster of version 2.10 can reply to only one. The request has the
         // time limit, and reports an error that lasts.
         let appear = async {
-            SystemClock.sleep(ASK_AGAIN).await;
+            SystemClock.sleep(RESEND_INTERVAL).await;
             while !matches!(self.stream(name).await, Ok(Some(_))) {
-                SystemClock.sleep(ASK_AGAIN).await;
+                SystemClock.sleep(RESEND_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -67,7 +67,7 @@ impl Backend for Nats {
         BrokerFacts {
             caveats: super::message::caveats,
             // Further messages would only wait for the window.
-            max_unconfirmed: super::publisher::PLACES as usize,
+            max_unconfirmed: super::publisher::WINDOW_SLOTS as usize,
             ..BrokerKind::NATS.facts
         }
     }
@@ -262,7 +262,7 @@ impl Tools for Nats {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let (operation, session) = ("change messages", self.connection.get().await?);
-            changes::apply(
+            changes::change_messages(
                 Api { session: &session, operation },
                 &Names::new(operation, queue, options)?,
                 change,

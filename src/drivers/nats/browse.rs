@@ -8,8 +8,8 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Consumer, Stored};
-use super::message::{self, Place};
-use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
+use super::message::{self, Location};
+use super::names::{self, CLAIM_CONSUMER, DEFAULT_GROUP, Names, redrive_queue};
 use super::queues::Queue;
 use super::unacked::Unacked;
 use super::{changes, checks, parts};
@@ -41,7 +41,7 @@ pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
         let configs = listed.map(|consumer| &consumer.config);
         let durable =
             configs.filter(|config| !config.durable_name.is_empty() && config.deliver_subject.is_empty());
-        let is_group = |name: &String| name != DEFAULT_GROUP && name != CLAIMANT;
+        let is_group = |name: &String| name != DEFAULT_GROUP && name != CLAIM_CONSUMER;
         let groups = durable.map(|config| Some(config.durable_name.clone()).filter(is_group));
         Ok::<_, Error>(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&queue) }).collect())
     };
@@ -129,15 +129,15 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
     for queue in redriven.iter().chain([&main]) {
         let reader = Reader { api, names, main: &main, queue };
         let delivered = queue.consumer.delivered.stream_seq;
-        let of_unacked = Unacked::of(&queue.consumer).part();
+        let unacked_part = Unacked::of(&queue.consumer).part();
         let has_unacked = match visitor.reach() {
             Reach::Browsed => true,
-            Reach::Named => of_unacked != Part::Delayed,
-            Reach::Exact => part == of_unacked && queue.consumer.num_ack_pending > 0,
+            Reach::Named => unacked_part != Part::Delayed,
+            Reach::Exact => part == unacked_part && queue.consumer.num_ack_pending > 0,
         };
         // Other streams keep acked messages, and the server does not name those that are still unacked.
         if has_unacked && queue.stream.is_work_queue() {
-            reader.visit(1..=delivered, Form::Delivered, &mut visitor).await?;
+            reader.visit(1..=delivered, MessageState::Delivered, &mut visitor).await?;
         } else if part == Part::InFlight && has_unacked {
             let text = "NATS can list in-flight messages only in a work-queue stream; use `windlass status` \
                         to count them";
@@ -145,10 +145,10 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         }
         match part {
             Part::Delayed if has_schedules(queue) => {
-                reader.visit(1..=u64::MAX, Form::Scheduled, &mut visitor).await?
+                reader.visit(1..=u64::MAX, MessageState::Scheduled, &mut visitor).await?
             }
             Part::Delayed | Part::InFlight => {}
-            Part::Ready => reader.visit(delivered + 1..=u64::MAX, Form::New, &mut visitor).await?,
+            Part::Ready => reader.visit(delivered + 1..=u64::MAX, MessageState::New, &mut visitor).await?,
         }
     }
     Ok(())
@@ -156,7 +156,7 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
 
 /// The state of a stored message.
 #[derive(Clone, Copy, PartialEq)]
-enum Form {
+enum MessageState {
     New,
     Delivered,
     Scheduled,
@@ -174,7 +174,7 @@ impl Reader<'_> {
     async fn visit(
         &self,
         sequences: RangeInclusive<u64>,
-        form: Form,
+        state: MessageState,
         visitor: &mut Visitor<'_>,
     ) -> Result<()> {
         let Self { api, names, main, queue } = *self;
@@ -183,8 +183,8 @@ impl Reader<'_> {
         while let wanted @ 1.. = visitor.wanted()
             && start <= end
         {
-            let mut page = match form {
-                Form::Scheduled => read(api, stream, &names::delayed(stream, "*"), start, wanted)
+            let mut page = match state {
+                MessageState::Scheduled => read(api, stream, &names::delayed(stream, "*"), start, wanted)
                     .await?
                     .into_values()
                     .collect(),
@@ -193,7 +193,7 @@ impl Reader<'_> {
             page.retain(|stored| stored.seq <= end);
             let is_last = page.len() < wanted;
             for stored in page {
-                let place = Place { queue: &names.queue, stream, sequence: stored.seq };
+                let location = Location { queue: &names.queue, stream, sequence: stored.seq };
                 // The server does not show when a retry is due.
                 let time = stored.arrived_at().filter(|_| visitor.part() != Part::Delayed);
                 start = stored.seq + 1;
@@ -201,13 +201,16 @@ impl Reader<'_> {
                 if message::is_marker(&frame) {
                     continue;
                 }
-                let (found, _) = parts::read(api, frame, &place, 1).await?;
-                let found = if form == Form::Scheduled {
+                let (found, _) = parts::read(api, frame, &location, 1).await?;
+                let found = if state == MessageState::Scheduled {
                     message::unscheduled(found)
                 } else {
                     found.with_ready_at(time)
                 };
-                visitor.visit_at(found, changes::key(main, names, place.sequence, form == Form::Delivered));
+                visitor.visit_at(
+                    found,
+                    changes::storage_key(main, names, location.sequence, state == MessageState::Delivered),
+                );
             }
             if is_last {
                 break;

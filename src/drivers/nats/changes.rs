@@ -3,8 +3,8 @@
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Stored};
-use super::connection::LIMIT;
-use super::message::{self, Place};
+use super::connection::REPLY_TIMEOUT;
+use super::message::{self, Location};
 use super::names::{self, Names};
 use super::parts;
 use super::queues::{Queue, is_private};
@@ -13,10 +13,10 @@ use crate::broker::backend::{Change, StorageKey};
 use crate::error::{ErrorKind, Result};
 
 /// The number of messages that are changed at once.
-const MAX_CONCURRENT: usize = 16;
+const MAX_CONCURRENT_CHANGES: usize = 16;
 
 /// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
-pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
+pub(super) fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
     match i64::try_from(sequence) {
         Ok(sequence) if is_private(&queue.stream, &names.group) => {
             StorageKey::Number(if is_delivered { -sequence } else { sequence })
@@ -28,17 +28,28 @@ pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: boo
     }
 }
 
-pub(super) async fn apply(api: Api<'_>, names: &Names, change: Change, keys: &[StorageKey]) -> Result<u64> {
+pub(super) async fn change_messages(
+    api: Api<'_>,
+    names: &Names,
+    change: Change,
+    keys: &[StorageKey],
+) -> Result<u64> {
     let queue = &Queue::get(api, &names.queue, &names.group).await?;
     let keys = keys.iter().filter_map(StorageKey::number);
-    let changes = Vec::from_iter(keys.map(|key| Box::pin(apply_to(api, names, queue, change, key))));
+    let changes = Vec::from_iter(keys.map(|key| Box::pin(change_message(api, names, queue, change, key))));
     stream::iter(changes)
-        .buffered(MAX_CONCURRENT)
+        .buffered(MAX_CONCURRENT_CHANGES)
         .try_fold(0, async |sum, is_changed| Ok(sum + u64::from(is_changed)))
         .await
 }
 
-async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, key: i64) -> Result<bool> {
+async fn change_message(
+    api: Api<'_>,
+    names: &Names,
+    queue: &Queue,
+    change: Change,
+    key: i64,
+) -> Result<bool> {
     let sequence = key.unsigned_abs();
     let stream = &*queue.stream.name;
     let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
@@ -51,8 +62,8 @@ async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, ke
     if !is_delayed && (change == Change::RunNow || is_taken_since) {
         return Ok(false);
     }
-    let place = Place { queue: &names.queue, stream, sequence };
-    let (found, parts) = parts::read(api, Stored::into_frame(stored), &place, 1).await?;
+    let location = Location { queue: &names.queue, stream, sequence };
+    let (found, parts) = parts::read(api, Stored::into_frame(stored), &location, 1).await?;
     if change == Change::RunNow {
         // If the delay ends between this copy and the deletion, the message arrives twice.
         parts::store_copy(api, stream, &message::unscheduled(found), None).await?;
@@ -73,7 +84,7 @@ async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, seque
         stream.name, consumer.name, consumer.delivered.consumer_seq
     );
     let reply = api.session.send(api.operation, subject.into(), b"", "-NAK").get();
-    let reply = api.session.unless_silent(LIMIT, reply).await;
+    let reply = api.session.await_reply(REPLY_TIMEOUT, reply).await;
     reply
         .ok_or_else(|| {
             api.error(

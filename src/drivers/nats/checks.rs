@@ -24,7 +24,7 @@ impl Role {
     }
 
     /// Returns the result of a fault in such a queue.
-    pub(super) fn harm(self) -> &'static str {
+    pub(super) fn consequence(self) -> &'static str {
         match self {
             Self::DeadLetters => "dead-lettering will fail",
             Self::Redrives => "a redrive may fail or lose messages",
@@ -33,16 +33,16 @@ impl Role {
 }
 
 /// Returns an error if a source cannot start with this consumer. `is_own` is true for a queue of `create_queue`.
-pub(super) fn consumer(consumer: &Consumer, of: &Stream, is_own: bool) -> Result<()> {
-    let is_volatile = (consumer.config.mem_storage && of.storage != "memory").then_some(
+pub(super) fn consumer(consumer: &Consumer, stream: &Stream, is_own: bool) -> Result<()> {
+    let is_volatile = (consumer.config.mem_storage && stream.storage != "memory").then_some(
         "is stored in memory, so it will lose its position when the server stops; create a consumer without \
          `mem_storage`",
     );
-    if let Some(fault) = risk_of_consumer(&consumer.config).or(is_volatile) {
+    if let Some(fault) = consumer_risk(&consumer.config).or(is_volatile) {
         return Err(unsupported(describe(consumer, fault)));
     }
-    match fault_of_limits(of).filter(|_| is_own) {
-        Some(fault) => Err(unsupported(format!("stream \"{}\" {fault}", of.name))),
+    match limit_fault(stream).filter(|_| is_own) {
+        Some(fault) => Err(unsupported(format!("stream \"{}\" {fault}", stream.name))),
         None => may_fetch(consumer, is_own),
     }
 }
@@ -82,7 +82,7 @@ pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
 }
 
 /// Returns a fault that only becomes worse if an open source stops.
-fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
+fn consumer_risk(config: &ConsumerConfig) -> Option<&'static str> {
     first([
         (
             config.durable_name.is_empty(),
@@ -117,14 +117,14 @@ pub(super) fn filters(config: &ConsumerConfig) -> Vec<&str> {
 }
 
 /// Adds the warnings for a consumer that was `before` when its source opened. `lease` is the setting of the user.
-pub(super) fn warn_of_consumer(
+pub(super) fn add_consumer_warnings(
     consumer: &Consumer,
     before: &Consumer,
     lease: Option<Duration>,
     findings: &mut Findings,
 ) {
     let config = &consumer.config;
-    if let Some(risk) = risk_of_consumer(config).filter(|_| consumer.owner().is_none()) {
+    if let Some(risk) = consumer_risk(config).filter(|_| consumer.owner().is_none()) {
         findings.warn("consumer", describe(consumer, risk));
     }
     if lease.is_some_and(|lease| lease != config.lease()) {
@@ -185,7 +185,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
             "has `persist_mode: async`, and loses confirmed messages when the server crashes; once it is \
              empty, delete queue \"{queue}\" and create it again with `create_queue`"
         )
-    } else if let Some(fault) = fault_of_limits(stream) {
+    } else if let Some(fault) = limit_fault(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
         format!("would reject large messages; raise its `max_msg_size` to {}", size(origin))
@@ -210,7 +210,7 @@ pub(super) fn redrive_queue(stream: &Stream) -> Result<()> {
 }
 
 /// Adds the warnings for the stream that a source reads.
-pub(super) fn warn_of_stream(
+pub(super) fn add_stream_warnings(
     stream: &Stream,
     consumer: &Consumer,
     is_own: bool,
@@ -248,13 +248,13 @@ pub(super) fn warn_of_stream(
     if stream.max_age > 0 {
         warn("age", "deletes old messages even if they have not been handled; remove its `max_age`");
     }
-    if let Some(fault) = fault_of_limits(stream) {
+    if let Some(fault) = limit_fault(stream) {
         warn("limits", fault);
     }
 }
 
 /// Adds the warning for a queue of `create_queue` that only one server of its cluster keeps.
-pub(super) fn warn_of_one_replica(stream: &Stream, findings: &mut Findings) {
+pub(super) fn add_replica_warning(stream: &Stream, findings: &mut Findings) {
     if stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
         let text = format!(
             "stream \"{0}\" has only one replica, so losing one server can lose its messages; run `nats stream \
@@ -286,7 +286,7 @@ fn needs_oldest(consumer: &Consumer, stream: &Stream) -> bool {
 }
 
 /// Adds the warnings for a stream that gets copies of the messages in `origin`.
-pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
+pub(super) fn add_target_warnings(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
     let replicas = format!(
         "has fewer replicas than stream \"{}\", so a server failure is more likely to lose its messages; \
          raise its `num_replicas` to {}",
@@ -310,7 +310,7 @@ pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findi
     }
 }
 
-fn fault_of_limits(stream: &Stream) -> Option<&'static str> {
+fn limit_fault(stream: &Stream) -> Option<&'static str> {
     let makes_room = (stream.max_msgs > 0 || stream.max_bytes > 0) && stream.discard != "new";
     if makes_room && stream.allow_msg_schedules {
         // The server refuses `discard: new` for such a stream.

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::api::{Api, Consumer, OWNER, Stream};
-use super::message::Block;
-use super::names::{self, CLAIMANT};
+use super::message::HeaderBlock;
+use super::names::{self, CLAIM_CONSUMER};
 use super::queues::lost;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
@@ -23,20 +23,20 @@ use crate::error::Result;
 pub(super) const LOWEST_SEQUENCE: u64 = 1_000_000_000_000_000;
 
 /// The entry in the metadata of a stream with the first sequence that its owner receives.
-const FIRST_KEPT: &str = "windlass_first_sequence";
+const FIRST_SEQUENCE: &str = "windlass_first_sequence";
 
 /// The time limit within which a publisher checks a confirmed message.
-pub(super) const CHECK_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const OWNER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The start of the name under which a process holds a claim while it deletes the stream, and the lease for that.
 const REMOVER: &str = "remover-";
 pub(super) const REMOVAL_LEASE: Duration = Duration::from_secs(5);
 
 /// The time limit for a lease to end after the consumer of its owner, or for a new owner to create that consumer.
-const ENDING_LIMIT: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before a lease is tried again.
-pub(super) const PAUSE: Duration = Duration::from_millis(25);
+pub(super) const LEASE_RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Returns the first sequence of a new stream. It grows with the time, so that no ack and no confirmation of an earlier
 /// stream is taken for one of this stream.
@@ -73,14 +73,14 @@ pub(super) async fn take_lease(
     owner: &str,
     lease: Duration,
 ) -> Result<Option<String>> {
-    let end = after(SystemClock.now(), ENDING_LIMIT);
+    let end = after(SystemClock.now(), HANDOVER_TIMEOUT);
     loop {
         let holder = create_lease(api, stream, consumer, owner, lease).await?;
         let is_other = holder.as_deref().is_some_and(|holder| holder != owner && !is_remover(holder));
         if !is_other || SystemClock.now() >= end || owner_of(api, stream, consumer).await? == holder {
             return Ok(holder);
         }
-        SystemClock.sleep(PAUSE).await;
+        SystemClock.sleep(LEASE_RETRY_DELAY).await;
     }
 }
 
@@ -114,16 +114,17 @@ pub(super) async fn live_reader(api: Api<'_>, stream: &str, consumer: &str) -> R
 
 /// Gives a stream its subjects, and records the first sequence for `owner`, whose consumer has just been created.
 pub(super) async fn open(api: Api<'_>, stream: &str, owner: &str) -> Result<()> {
-    let (reader, found) = tokio::try_join!(api.consumer(stream, CLAIMANT), api.stream(stream))?;
+    let (reader, found) = tokio::try_join!(api.consumer(stream, CLAIM_CONSUMER), api.stream(stream))?;
     let is_ours = |(reader, found): &(Consumer, Stream)| reader.owner() == Some(owner) && found.is_claim();
     let (reader, mut found) = reader.zip(found).filter(is_ours).ok_or_else(|| lost(api.operation, stream))?;
     // Before 2.10.28, a restart empties a stream that still has the message with its `first_seq`. So no message gets it.
     if found.content.last_seq < found.first_seq {
-        let headers = Block::for_stream(stream).end();
-        api.through_election(|| api.store(names::claim_mark(stream).into(), &headers, "".into())).await?;
+        let headers = HeaderBlock::for_stream(stream).end();
+        api.retry_during_election(|| api.store(names::claim_subject(stream).into(), &headers, "".into()))
+            .await?;
     }
-    let first = first_kept(&reader, &found).to_string();
-    found.metadata.extend([(OWNER.into(), owner.into()), (FIRST_KEPT.into(), first)]);
+    let first = first_owned_sequence(&reader, &found).to_string();
+    found.metadata.extend([(OWNER.into(), owner.into()), (FIRST_SEQUENCE.into(), first)]);
     add_subjects(api, found).await
 }
 
@@ -137,15 +138,15 @@ pub(super) async fn keep_open(api: Api<'_>, stream: &str) -> Result<()> {
 }
 
 async fn add_subjects(api: Api<'_>, stream: Stream) -> Result<()> {
-    let subjects = [&names::subjects(&stream.name)[..], &[names::claim_mark(&stream.name)]].concat();
+    let subjects = [&names::subjects(&stream.name)[..], &[names::claim_subject(&stream.name)]].concat();
     api.update_stream(stream, subjects).await
 }
 
 /// Returns the first sequence that the owner of `reader` receives. `stream` must not have been read before `reader`.
 ///
 /// An owner fetches only after it has recorded that sequence. Until then, its consumer is still at its start.
-pub(super) fn first_kept(reader: &Consumer, stream: &Stream) -> u64 {
-    let recorded = stream.metadata.get(FIRST_KEPT).and_then(|first| first.parse().ok()).unwrap_or(0);
+pub(super) fn first_owned_sequence(reader: &Consumer, stream: &Stream) -> u64 {
+    let recorded = stream.metadata.get(FIRST_SEQUENCE).and_then(|first| first.parse().ok()).unwrap_or(0);
     let has_recorded = stream.metadata.get(OWNER).map(String::as_str) == reader.owner();
     let is_at_start = !has_recorded && reader.delivered.consumer_seq == 0;
     if is_at_start { recorded.max(reader.delivered.stream_seq + 1) } else { recorded }
@@ -157,23 +158,23 @@ pub(super) fn is_remover(owner: &str) -> bool {
 
 /// Returns true for the stream of a claim without an owner. Such a queue counts as missing.
 pub(super) async fn is_expired(api: Api<'_>, stream: &Stream) -> Result<bool> {
-    Ok(stream.is_claim() && Box::pin(live_reader(api, &stream.name, CLAIMANT)).await?.is_none())
+    Ok(stream.is_claim() && Box::pin(live_reader(api, &stream.name, CLAIM_CONSUMER)).await?.is_none())
 }
 
 /// Deletes the stream of a claim, and returns false if it has an owner. Takes the lease first, to keep new owners out.
 pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool> {
     let remover = format!("{REMOVER}{}", Uuid::new_v4().simple());
-    match take_lease(api, stream, CLAIMANT, &remover, REMOVAL_LEASE).await? {
+    match take_lease(api, stream, CLAIM_CONSUMER, &remover, REMOVAL_LEASE).await? {
         Some(holder) if holder == remover => {}
         holder => return Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }
     // Publishers take a missing stream for one whose owner has closed it. So those of the last messages must still find it.
     let is_open = |found: &Stream| found.is_claim() && found.has_main_subject();
     if let Some(found) = api.stream(stream).await?.filter(is_open) {
-        api.update_stream(found, vec![names::claim_mark(stream)]).await?;
-        SystemClock.sleep(CHECK_LIMIT).await;
+        api.update_stream(found, vec![names::claim_subject(stream)]).await?;
+        SystemClock.sleep(OWNER_CHECK_TIMEOUT).await;
     }
-    match owner_of(api, stream, &names::lease(CLAIMANT)).await? {
+    match owner_of(api, stream, &names::lease(CLAIM_CONSUMER)).await? {
         Some(holder) if holder == remover => api.delete_stream(stream).await.map(|()| true),
         holder => Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
-use super::errors::{denied, denied_subject, no_responders, of_io, of_server, socket_closed};
+use super::errors::{denied, denied_subject, io_error, no_responders, server_error, socket_closed};
 use super::handshake::{Opened, REPLIES, Server, ServerInfo};
 use super::options::{LOCAL_API, Options};
 use super::output::Output;
@@ -28,12 +28,12 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::socket::Socket;
 
 /// The time limit for one reply.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After this time without a byte, the server gets a ping. After the same time again, the connection counts as lost.
-const SILENCE: Duration = Duration::from_secs(4);
+const PING_INTERVAL: Duration = Duration::from_secs(4);
 
-const BUFFER: usize = 64 * 1024;
+const READ_BUFFER: usize = 64 * 1024;
 
 /// Creates a connection that opens at its first use. `purpose` is a word for the log.
 pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Reconnecting<Session> {
@@ -162,10 +162,10 @@ impl Session {
     /// Waits for `work`, which needs a reply. Returns `None` if the server has not sent that within `limit`.
     ///
     /// On a slow link, a reply waits behind large messages. So a ping follows the limit, because a reply that was sent in
-    /// time arrives before its pong. The wait for the pong ends with the connection, after [`SILENCE`] twice.
-    pub(super) async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
+    /// time arrives before its pong. The wait for the pong ends with the connection, after [`PING_INTERVAL`] twice.
+    pub(super) async fn await_reply<F: Future>(&self, timeout: Duration, work: F) -> Option<F::Output> {
         let mut work = pin!(work);
-        if let Some(output) = within(&SystemClock, limit, &mut work).await {
+        if let Some(output) = within(&SystemClock, timeout, &mut work).await {
             return Some(output);
         }
         let pinged_at = SystemClock.now();
@@ -273,14 +273,14 @@ pub(super) struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    /// Waits for the next reply, like [`Reply::get`]. `limit` applies to [silence](Session::unless_silent).
-    pub(super) async fn next(&mut self, limit: Duration) -> Result<Frame> {
+    /// Waits for the next reply, like [`Reply::get`]. `limit` applies to [silence](Session::await_reply).
+    pub(super) async fn next(&mut self, timeout: Duration) -> Result<Frame> {
         let reply = match self.receiver.try_recv() {
             Ok(reply) => Some(reply),
             Err(_) => self
                 .request
                 .session
-                .unless_silent(limit, self.receiver.recv())
+                .await_reply(timeout, self.receiver.recv())
                 .await
                 .ok_or_else(|| Error::new(ErrorKind::Timeout, self.request.operation))?,
         };
@@ -326,7 +326,7 @@ impl Shared {
         loop {
             self.has_output.notified().await;
             swap(&mut output, &mut self.lock().output);
-            output.write_to(&mut socket).await.map_err(of_io)?;
+            output.write_to(&mut socket).await.map_err(io_error)?;
         }
     }
 
@@ -336,9 +336,9 @@ impl Shared {
             while let Some(operation) = wire::read(&mut input)? {
                 self.handle(operation)?;
             }
-            input.reserve(BUFFER);
-            let read = within(&SystemClock, SILENCE, socket.read_buf(&mut input)).await;
-            is_silent = match read.transpose().map_err(of_io)? {
+            input.reserve(READ_BUFFER);
+            let read = within(&SystemClock, PING_INTERVAL, socket.read_buf(&mut input)).await;
+            is_silent = match read.transpose().map_err(io_error)? {
                 Some(0) => return Err(socket_closed()),
                 Some(_) => false,
                 None if is_silent => {
@@ -394,7 +394,7 @@ impl Shared {
                 }
             }
             Operation::Error(text) => {
-                let subject = denied_subject(&text).ok_or_else(|| of_server(&text))?;
+                let subject = denied_subject(&text).ok_or_else(|| server_error(&text))?;
                 for (_, waiter) in self.lock().waiters.extract_if(|_, waiter| waiter.subject == subject) {
                     waiter.sink.finish(Err(denied(waiter.operation, &subject)));
                 }
@@ -402,7 +402,7 @@ impl Shared {
             Operation::Ping => self.put(wire::PONG),
             Operation::Info(json) => {
                 let info = ServerInfo::read(&json)?;
-                self.servers.learn(&info.connect_urls, &self.server, self.server.certified.is_some());
+                self.servers.learn(&info.connect_urls, &self.server, self.server.tls_name.is_some());
                 // A lame duck accepts no new connections, so the next one reaches another server.
                 if info.is_lame_duck {
                     self.leave("the server is in lame duck mode");

@@ -30,7 +30,7 @@ impl Epoch {
 
 /// The numbers in the subject for acks.
 #[derive(Clone, Copy)]
-pub(super) struct Numbers {
+pub(super) struct AckMetadata {
     /// The number of times that the message was delivered.
     pub(super) deliveries: u32,
     pub(super) position: Position,
@@ -38,18 +38,18 @@ pub(super) struct Numbers {
     pub(super) stored_at: Option<u64>,
 }
 
-impl Numbers {
+impl AckMetadata {
     pub(super) fn of(frame: &Frame) -> Option<Self> {
         let tokens = || frame.reply.split(|byte| *byte == b'.');
         // The longer form has a domain and an account before the stream.
-        let mut numbers = tokens().skip(if tokens().count() == 9 { 4 } else { 6 }).map(wire::number::<u64>);
-        let deliveries = numbers.next()??.try_into().unwrap_or(u32::MAX);
+        let mut metadata = tokens().skip(if tokens().count() == 9 { 4 } else { 6 }).map(wire::number::<u64>);
+        let deliveries = metadata.next()??.try_into().unwrap_or(u32::MAX);
         let position =
-            Position { stream_seq: numbers.next()??, consumer_seq: numbers.next()??, last_active: None };
+            Position { stream_seq: metadata.next()??, consumer_seq: metadata.next()??, last_active: None };
         Some(Self {
             deliveries,
             position,
-            stored_at: numbers.next().flatten().map(|nanos| nanos / 1_000_000),
+            stored_at: metadata.next().flatten().map(|nanos| nanos / 1_000_000),
         })
     }
 }
@@ -78,7 +78,7 @@ pub(super) fn repair_subjects(frame: &mut Frame) {
 mod tests {
     use std::sync::Arc;
 
-    use super::{Epoch, Frame, Numbers, repair_subjects};
+    use super::{AckMetadata, Epoch, Frame, repair_subjects};
 
     const STARTS: [&str; 2] = ["$JS.ACK.a@b.c@d", "$JS.ACK._.hash.a@b.c@d"];
 
@@ -89,11 +89,11 @@ mod tests {
     #[test]
     fn both_forms_of_the_subject_for_acks_are_read() {
         for start in STARTS {
-            let Numbers { deliveries, position, .. } =
-                Numbers::of(&frame("", format!("{start}.3.70.9.1700000000.0"))).unwrap();
+            let AckMetadata { deliveries, position, .. } =
+                AckMetadata::of(&frame("", format!("{start}.3.70.9.1700000000.0"))).unwrap();
             assert_eq!((deliveries, position.stream_seq, position.consumer_seq), (3, 70, 9));
         }
-        assert!(Numbers::of(&frame("", "_INBOX.1".into())).is_none());
+        assert!(AckMetadata::of(&frame("", "_INBOX.1".into())).is_none());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::names::Names;
 use super::pool::PooledConnection;
 use super::pull::LONG_WAIT;
 use super::receiver::{Receiver, Token};
-use super::recheck::Lookout;
+use super::recheck::Checker;
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::shared::facts::BrokerKind;
@@ -23,10 +23,10 @@ use crate::source::{Capabilities, Destination, RetryLimits};
 
 /// The time after which a fetch returns, and leaves its transfer to the next one. The engine would requeue the messages
 /// of a fetch that takes 10 s, so it would never get one that is too large for that.
-const FETCH_LIMIT: Duration = Duration::from_secs(8);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The time within which the next fetch must continue a transfer. Later, the leases of its messages may have ended.
-const RESUME_LIMIT: Duration = Duration::from_secs(1);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two reads of a consumer that only naks cause.
 const NAK_CHECK_GAP: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ type Transfer = BoxFuture<'static, Result<Vec<(Message, Token)>>>;
 pub(super) struct NatsDriver {
     connection: Arc<PooledConnection>,
     receiver: Arc<Receiver>,
-    lookout: Lookout,
+    checker: Checker,
     /// The transfer that the last fetch has left, and the time at which it is dropped.
     unfinished: Mutex<Option<(Transfer, Instant)>>,
     next_nak_check: Mutex<Instant>,
@@ -49,7 +49,7 @@ impl NatsDriver {
         let receiver = Arc::new(Receiver::open(&connection.get().await?, names).await?);
         Ok(Self {
             connection: Arc::new(connection),
-            lookout: Lookout::new(&receiver),
+            checker: Checker::new(&receiver),
             receiver,
             unfinished: Mutex::default(),
             next_nak_check: Mutex::new(SystemClock.now()),
@@ -68,8 +68,8 @@ impl NatsDriver {
                 (Box::pin(async move { receiver.fetch(&connection, limits).await }), false)
             }
         };
-        let Some(fetched) = within(&SystemClock, FETCH_LIMIT, &mut transfer).await else {
-            *self.unfinished.lock() = Some((transfer, after(SystemClock.now(), RESUME_LIMIT)));
+        let Some(fetched) = within(&SystemClock, FETCH_TIMEOUT, &mut transfer).await else {
+            *self.unfinished.lock() = Some((transfer, after(SystemClock.now(), RESUME_TIMEOUT)));
             return Ok(Vec::new());
         };
         let messages = fetched?;
@@ -151,7 +151,7 @@ impl Driver for NatsDriver {
     }
 
     async fn check(&self, request: Check) -> Result<Findings> {
-        self.lookout.check(&self.connection.get().await?, &self.receiver, request).await
+        self.checker.check(&self.connection.get().await?, &self.receiver, request).await
     }
 
     async fn wait(&self) {
@@ -172,7 +172,7 @@ impl Driver for NatsDriver {
         self.receiver.is_ordered.store(limits.ordered, Ordering::Relaxed);
         if count == 0 {
             // A released source notices no change.
-            self.receiver.pullers().for_each(|puller| puller.durable.doubt());
+            self.receiver.pullers().for_each(|puller| puller.durable.invalidate());
             self.unfinished.lock().take();
         }
         Ok(())

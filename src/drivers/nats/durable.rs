@@ -10,7 +10,7 @@ use super::LOG;
 use super::api::{Api, Consumer, Position};
 use super::checks;
 use super::connection::Session;
-use super::delivery::{Epoch, Numbers};
+use super::delivery::{AckMetadata, Epoch};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
@@ -35,7 +35,7 @@ struct State {
     read_at: Instant,
     read_on: Weak<Session>,
     /// True if something suggests that `known` is out of date.
-    is_doubtful: bool,
+    is_stale: bool,
     is_missing: bool,
     /// True if the last delivery was the first of its message, and no doubt has come since. Redeliveries go first.
     is_past_redeliveries: bool,
@@ -47,15 +47,15 @@ struct State {
 }
 
 /// The state of a consumer before a request for messages.
-pub(super) struct Mark {
+pub(super) struct Snapshot {
     epoch: Arc<Epoch>,
     newest: Position,
 }
 
-impl Mark {
+impl Snapshot {
     /// Returns true if the consumer has given this delivery a number that it had used before.
-    pub(super) fn is_ahead_of(&self, numbers: Numbers) -> bool {
-        numbers.position.consumer_seq <= self.newest.consumer_seq
+    pub(super) fn is_ahead_of(&self, metadata: AckMetadata) -> bool {
+        metadata.position.consumer_seq <= self.newest.consumer_seq
     }
 }
 
@@ -66,7 +66,7 @@ impl Durable {
             known: Arc::new(known),
             read_at: SystemClock.now(),
             read_on: Arc::downgrade(session),
-            is_doubtful: false,
+            is_stale: false,
             is_missing: false,
             is_past_redeliveries: false,
             fault: None,
@@ -100,9 +100,9 @@ impl Durable {
     }
 
     /// Lets the next fetch read the consumer first.
-    pub(super) fn doubt(&self) {
+    pub(super) fn invalidate(&self) {
         let mut state = self.lock();
-        (state.is_doubtful, state.is_past_redeliveries) = (true, false);
+        (state.is_stale, state.is_past_redeliveries) = (true, false);
     }
 
     /// Returns true if the next messages can be those that a stop or a crash has left behind.
@@ -111,9 +111,9 @@ impl Durable {
         state.known.num_ack_pending > 0 && !state.is_past_redeliveries
     }
 
-    pub(super) fn is_doubtful(&self, session: &Session) -> bool {
+    pub(super) fn is_stale(&self, session: &Session) -> bool {
         let state = self.lock();
-        state.is_doubtful || state.fault.is_some() || !ptr::eq(state.read_on.as_ptr(), session)
+        state.is_stale || state.fault.is_some() || !ptr::eq(state.read_on.as_ptr(), session)
     }
 
     /// Reads the consumer again. Returns `None` if it does not exist.
@@ -137,28 +137,28 @@ impl Durable {
             state.known = Arc::clone(found);
         }
         (state.read_at, state.read_on) = (began, Arc::downgrade(session));
-        (state.is_missing, state.is_doubtful) = (found.is_none(), found.is_none());
+        (state.is_missing, state.is_stale) = (found.is_none(), found.is_none());
         Ok(found)
     }
 
     /// Like [`read`](Self::read), for a caller that has messages to move.
-    pub(super) async fn read_briefly(
+    pub(super) async fn read_with_timeout(
         &self,
         session: &Arc<Session>,
         operation: &'static str,
     ) -> Result<Option<Arc<Consumer>>> {
-        let found = session.unless_silent(READ_LIMIT, self.read(session, operation)).await;
+        let found = session.await_reply(READ_LIMIT, self.read(session, operation)).await;
         found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
     }
 
-    /// Like [`read_briefly`](Self::read_briefly), for a caller that can go on with the known settings.
+    /// Like [`read_with_timeout`](Self::read_briefly), for a caller that can go on with the known settings.
     pub(super) async fn refresh(&self, session: &Arc<Session>, operation: &'static str) {
-        if let Err(error) = self.read_briefly(session, operation).await {
+        if let Err(error) = self.read_with_timeout(session, operation).await {
             let (stream, error) = (&self.stream, Chain(&error));
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot read the settings of the consumer");
             // Otherwise, each fetch would wait for this. The next look tries again, and reports the error.
             let mut state = self.lock();
-            (state.is_doubtful, state.read_on) = (false, Arc::downgrade(session));
+            (state.is_stale, state.read_on) = (false, Arc::downgrade(session));
         }
     }
 
@@ -168,7 +168,7 @@ impl Durable {
              settings to find out why; turn off `headers_only` if it is set, and allow the user to publish to \
              `$JS.API.CONSUMER.INFO.<stream>.*`";
         let unknown = Error::new(ErrorKind::Unsupported, "receive").with_message(text);
-        match self.read_briefly(session, "receive").await {
+        match self.read_with_timeout(session, "receive").await {
             Ok(Some(found)) if found.config.headers_only => checks::may_fetch(&found, self.is_own),
             Ok(Some(_)) => Ok(()),
             // The next fetch names the deleted consumer.
@@ -177,25 +177,30 @@ impl Durable {
         }
     }
 
-    pub(super) fn mark(&self) -> Mark {
+    pub(super) fn snapshot(&self) -> Snapshot {
         let state = self.lock();
-        Mark { epoch: Arc::clone(&state.epoch), newest: state.newest }
+        Snapshot { epoch: Arc::clone(&state.epoch), newest: state.newest }
     }
 
     /// Notes the deliveries of a request that began at `mark`, and returns their epoch.
-    pub(super) fn note_deliveries(&self, mark: Mark, all: impl Iterator<Item = Numbers>) -> Arc<Epoch> {
+    pub(super) fn note_deliveries(
+        &self,
+        snapshot: Snapshot,
+        all: impl Iterator<Item = AckMetadata>,
+    ) -> Arc<Epoch> {
         let (mut state, mut has_gone_back) = (self.lock(), false);
-        for numbers @ Numbers { deliveries, position, .. } in all {
-            has_gone_back |= mark.is_ahead_of(numbers);
-            let is_replay = has_gone_back && deliveries == 1 && position.stream_seq <= mark.newest.stream_seq;
-            if is_replay && Arc::ptr_eq(&state.epoch, &mark.epoch) {
+        for metadata @ AckMetadata { deliveries, position, .. } in all {
+            has_gone_back |= snapshot.is_ahead_of(metadata);
+            let is_replay =
+                has_gone_back && deliveries == 1 && position.stream_seq <= snapshot.newest.stream_seq;
+            if is_replay && Arc::ptr_eq(&state.epoch, &snapshot.epoch) {
                 state.restart(position.stream_seq);
             }
             state.is_past_redeliveries = deliveries == 1;
             state.newest.consumer_seq = position.consumer_seq;
             state.newest.stream_seq = state.newest.stream_seq.max(position.stream_seq);
         }
-        if has_gone_back { Arc::clone(&state.epoch) } else { mark.epoch }
+        if has_gone_back { Arc::clone(&state.epoch) } else { snapshot.epoch }
     }
 }
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use crate::error::{Error, ErrorKind};
 use crate::network::tls;
 
-pub(super) fn of_io(error: io::Error) -> Error {
+pub(super) fn io_error(error: io::Error) -> Error {
     tls::explain(&error).unwrap_or_else(|| Error::new(ErrorKind::Disconnected, "connect").with_source(error))
 }
 
@@ -16,7 +16,7 @@ pub(super) fn socket_closed() -> Error {
 }
 
 /// Returns the error for a text with which the server ends a connection.
-pub(super) fn of_server(text: &str) -> Error {
+pub(super) fn server_error(text: &str) -> Error {
     let lower = text.to_lowercase();
     if lower.starts_with("permissions violation for subscription") {
         let text = "the user lacks the permission to receive replies; allow it to subscribe to `_INBOX.>`, \
@@ -110,7 +110,7 @@ impl Refusal {
     pub(super) const NO_CONSUMER: u16 = 10014;
     pub(super) const NO_MESSAGE: u16 = 10037;
     /// Too few servers, too little storage, or a limit of the account. Each number of replicas can have its own limits.
-    pub(super) const NO_ROOM: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
+    pub(super) const NO_CAPACITY: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
     pub(super) const NO_STREAM: u16 = 10059;
     pub(super) const NOT_CLUSTERED: u16 = 10074;
     pub(super) const OTHER_STREAM: u16 = 10060;

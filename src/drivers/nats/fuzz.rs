@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::delivery::Numbers;
-use super::message::{self, Block, Place};
+use super::delivery::AckMetadata;
+use super::message::{self, HeaderBlock, Location};
 use super::names;
 use super::options::Options;
 use super::wire::{self, Frame, Operation};
@@ -43,7 +43,7 @@ fn check_wire(input: &[u8]) -> Option<()> {
     for operation in &whole.0 {
         if let Operation::Message { frame, .. } = operation {
             frame.status();
-            Numbers::of(frame);
+            AckMetadata::of(frame);
             read(frame.subject.clone(), frame.headers.clone());
         }
     }
@@ -52,14 +52,14 @@ fn check_wire(input: &[u8]) -> Option<()> {
 
 fn read(subject: Bytes, headers: Bytes) -> Message {
     let frame = Frame { subject, headers, body: "body".into(), ..Frame::default() };
-    message::read(frame, &Place { queue: "orders", stream: "orders", sequence: 7 }, 1)
+    message::read(frame, &Location { queue: "orders", stream: "orders", sequence: 7 }, 1)
 }
 
 /// A copy of a message with any header lines is read back, and its block has one end.
 fn check_headers(input: &[u8]) -> Option<()> {
     let subject = Bytes::from(names::subject("orders"));
     let message = read(subject.clone(), join!(wire::VERSION, input, "\r\n").into());
-    let block = must("write a copy", Block::for_stream("orders").end_copy(&message, Some("billing")));
+    let block = must("write a copy", HeaderBlock::for_stream("orders").end_copy(&message, Some("billing")));
     assert_eq!(block.windows(4).position(|bytes| bytes == b"\r\n\r\n"), Some(block.len() - 4));
     let found = read(subject, block.into());
     assert_eq!((found.route(), message::group(&found)), (message.route(), Some("billing")));

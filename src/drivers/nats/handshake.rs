@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use uuid::Uuid;
 
-use super::errors::{of_io, of_server, socket_closed};
+use super::errors::{io_error, server_error, socket_closed};
 use super::login::Login;
 use super::options::Options;
 use super::output::Output;
@@ -76,16 +76,16 @@ struct Connect<'a> {
 pub(super) struct Server {
     pub(super) address: Address,
     /// If set, the connection is encrypted, and the certificate has this name unless `tls_server_name` is set.
-    pub(super) certified: Option<String>,
+    pub(super) tls_name: Option<String>,
 }
 
 /// The current login and certificates. Load them for each connect, because they are replaced.
-pub(super) struct Access {
+pub(super) struct ClientAuth {
     login: Login,
     encryption: Option<Encryption>,
 }
 
-impl Access {
+impl ClientAuth {
     pub(super) async fn load(options: &Options) -> Result<Self> {
         let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
         let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
@@ -96,7 +96,7 @@ impl Access {
         let default = || Encryption::load(&Tls::default(), Trust::FileAndSystem);
         let encryption = self.encryption.clone().map_or_else(default, Ok)?;
         let name = encryption.server_name(name)?;
-        Ok(Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(of_io)?))
+        Ok(Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(io_error)?))
     }
 }
 
@@ -115,16 +115,18 @@ pub(super) struct Opened {
 }
 
 /// Connects. The caller sets the time limit.
-pub(super) async fn open(options: &Options, access: &Access, server: &Server) -> Result<Opened> {
-    let name = server.certified.as_ref().unwrap_or(&server.address.name);
+pub(super) async fn handshake(options: &Options, auth: &ClientAuth, server: &Server) -> Result<Opened> {
+    let name = server.tls_name.as_ref().unwrap_or(&server.address.name);
     let mut socket = socket::open(&server.address, None).await?;
     if options.tls_first {
-        socket = access.encrypt(socket, name).await?;
+        socket = auth.encrypt(socket, name).await?;
     }
     let mut input = BytesMut::new();
-    let Operation::Info(json) = next(&mut socket, &mut input).await? else { return Err(wire::not_nats()) };
+    let Operation::Info(json) = next_operation(&mut socket, &mut input).await? else {
+        return Err(wire::not_nats());
+    };
     let (mut info, mut is_info_encrypted) = (ServerInfo::read(&json)?, options.tls_first);
-    let is_encrypted = access.encryption.is_some() || server.certified.is_some() || info.tls_required;
+    let is_encrypted = auth.encryption.is_some() || server.tls_name.is_some() || info.tls_required;
     if is_encrypted && !options.tls_first {
         if !info.tls_required && !info.tls_available {
             let text = "the server does not offer TLS; enable it on the server, or remove the TLS settings";
@@ -132,29 +134,29 @@ pub(super) async fn open(options: &Options, access: &Access, server: &Server) ->
                 .with_message(text)
                 .with_transient(false));
         }
-        socket = access.encrypt(socket, name).await?;
+        socket = auth.encrypt(socket, name).await?;
         // Bytes that arrived before the encryption must not count as a part of it.
         input.clear();
     }
     let inbox = format!("{}.{}", options.inbox_prefix, Uuid::new_v4().simple());
-    let login = access.login.clone().sign(&info.nonce)?;
-    let sent = introduction(&options.connection_name, login, &inbox)?.write_to(&mut socket).await;
+    let login = auth.login.clone().sign(&info.nonce)?;
+    let sent = connect_operations(&options.connection_name, login, &inbox)?.write_to(&mut socket).await;
     // Reads even after an error, because a server that has closed the socket may have sent its reason.
     let mut pongs = 0;
     while pongs < PINGS {
-        match next(&mut socket, &mut input).await? {
+        match next_operation(&mut socket, &mut input).await? {
             Operation::Pong => pongs += 1,
-            Operation::Ping => send(&mut socket, wire::PONG).await.map_err(of_io)?,
+            Operation::Ping => write_and_flush(&mut socket, wire::PONG).await.map_err(io_error)?,
             Operation::Info(json) => (info, is_info_encrypted) = (ServerInfo::read(&json)?, is_encrypted),
             _ => {}
         }
     }
-    let server = Server { address: server.address.clone(), certified: is_encrypted.then(|| name.clone()) };
-    sent.map(|()| Opened { socket, input, server, info, is_info_encrypted, inbox }).map_err(of_io)
+    let server = Server { address: server.address.clone(), tls_name: is_encrypted.then(|| name.clone()) };
+    sent.map(|()| Opened { socket, input, server, info, is_info_encrypted, inbox }).map_err(io_error)
 }
 
 /// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
-fn introduction(name: &str, login: Login, inbox: &str) -> Result<Output> {
+fn connect_operations(name: &str, login: Login, inbox: &str) -> Result<Output> {
     let connect = Connect {
         name,
         lang: "rust",
@@ -174,17 +176,17 @@ fn introduction(name: &str, login: Login, inbox: &str) -> Result<Output> {
     Ok(output)
 }
 
-async fn send(socket: &mut Socket, bytes: &[u8]) -> io::Result<()> {
+async fn write_and_flush(socket: &mut Socket, bytes: &[u8]) -> io::Result<()> {
     socket.write_all(bytes).await?;
     socket.flush().await
 }
 
-async fn next(socket: &mut Socket, input: &mut BytesMut) -> Result<Operation> {
+async fn next_operation(socket: &mut Socket, input: &mut BytesMut) -> Result<Operation> {
     loop {
         match wire::read(input)? {
-            Some(Operation::Error(text)) => return Err(of_server(&text)),
+            Some(Operation::Error(text)) => return Err(server_error(&text)),
             Some(operation) => return Ok(operation),
-            None if socket.read_buf(input).await.map_err(of_io)? == 0 => return Err(socket_closed()),
+            None if socket.read_buf(input).await.map_err(io_error)? == 0 => return Err(socket_closed()),
             None => {}
         }
     }

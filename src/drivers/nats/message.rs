@@ -91,7 +91,7 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     let Received { headers, group } = message.metadata()?;
     let mut exported = Headers::from_iter(group.as_deref().map(|group| ("group", group)));
-    let mut lines = Block::new();
+    let mut lines = HeaderBlock::new();
     lines.keep_lines(headers, &mut message.headers().clone());
     let lines = lines.end();
     let is_text =
@@ -111,9 +111,9 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
 }
 
 /// A block of headers that is being written.
-pub(super) struct Block(Vec<u8>);
+pub(super) struct HeaderBlock(Vec<u8>);
 
-impl Block {
+impl HeaderBlock {
     pub(super) fn new() -> Self {
         let mut block = Vec::with_capacity(USUAL_BLOCK);
         block.extend_from_slice(wire::VERSION);
@@ -267,14 +267,14 @@ pub(super) fn unscheduled(message: Message) -> Message {
 }
 
 /// The place of a stored message.
-pub(super) struct Place<'a> {
+pub(super) struct Location<'a> {
     pub(super) queue: &'a str,
     pub(super) stream: &'a str,
     pub(super) sequence: u64,
 }
 
 /// Converts a stored message. Invalid properties make it a dead letter.
-pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
+pub(super) fn read(frame: Frame, location: &Location<'_>, attempt: u32) -> Message {
     let (mut own, mut has_others) = ([None; 5], false);
     for (name, value) in wire::lines(&frame.headers).filter_map(wire::field) {
         match [ID, STREAM, SUBJECT, GROUP, PROPERTIES].iter().position(|known| known.as_bytes() == name) {
@@ -284,21 +284,23 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     }
     let [id, stream, subject, group, properties] = own;
     // Permissions go by subject, so a publisher to another stream must not name its own.
-    let may_be_copy = frame.subject == names::subject(place.stream);
+    let may_be_copy = frame.subject == names::subject(location.stream);
     let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
     let unescape = |bytes: &[u8]| text(&Cow::from(percent_decode(bytes)));
     let is_from_windlass = id.is_some();
     let message = match id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text)) {
         Some(id) => Message::identified(id, frame.body.clone()),
-        None => Message::at_position(format!("{}-{}", place.stream, place.sequence), frame.body.clone()),
+        None => {
+            Message::at_position(format!("{}-{}", location.stream, location.sequence), frame.body.clone())
+        }
     };
     let route = Route::new(
-        stream.map_or_else(|| place.stream.to_owned(), unescape),
+        stream.map_or_else(|| location.stream.to_owned(), unescape),
         subject.map_or_else(|| text(&frame.subject), unescape),
     );
     let message = message.with_route(route).with_attempt(attempt);
     let mut message =
-        json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
+        json::received(message, properties.map(String::from_utf8_lossy).as_deref(), location.queue);
     if has_others || !is_from_windlass {
         let is_key = |name: &str| name == DEDUPLICATION && frame.header(ONCE).is_some();
         let wanted =

@@ -16,7 +16,7 @@ pub(super) use crate::drivers::shared::facts::nats::{
 const TOPIC: &str = "=topic";
 
 /// The consumer of a claim. It is not the default one, so the sources of an earlier queue with that name get nothing.
-pub(super) const CLAIMANT: &str = "windlass-claim";
+pub(super) const CLAIM_CONSUMER: &str = "windlass-claim";
 
 /// The end of the name of a consumer that is the lease of another.
 const LEASE: &str = "-lease";
@@ -55,7 +55,7 @@ pub(super) fn check_topic(operation: &'static str, name: &str) -> Result<()> {
 }
 
 /// Returns the subject that marks the stream of a claim, so that one request finds all of them.
-pub(super) fn claim_mark(stream: &str) -> String {
+pub(super) fn claim_subject(stream: &str) -> String {
     format!("windlass-claim.{stream}")
 }
 
@@ -77,7 +77,8 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn of(ownership: &Ownership) -> Self {
         let subscriber = ownership.topic.as_ref().and_then(|_| Self::of_subscriber(&ownership.queue));
-        subscriber.unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: CLAIMANT.into() })
+        subscriber
+            .unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: CLAIM_CONSUMER.into() })
     }
 
     /// Reads the name of a subscriber's queue: its topic, a dot, and 12 hexadecimal digits.

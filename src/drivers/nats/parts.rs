@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::LOG;
 use super::api::Api;
 use super::errors::Refusal;
-use super::message::{self, Block, PARTS, Place};
+use super::message::{self, HeaderBlock, Location, PARTS};
 use super::names;
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
@@ -26,7 +26,7 @@ pub(super) async fn store_copy(
     message: &Message,
     group: Option<&str>,
 ) -> Result<()> {
-    let (headers, body) = (Block::for_stream(stream).end_copy(message, group)?, message.body());
+    let (headers, body) = (HeaderBlock::for_stream(stream).end_copy(message, group)?, message.body());
     let max_payload = api.session.server.max_payload;
     if headers.len() + body.len() <= max_payload {
         match api.store(names::subject(stream).into(), &headers, body.clone()).await {
@@ -38,10 +38,11 @@ pub(super) async fn store_copy(
     let stored = async {
         for part in whole.chunks((whole.len().min(max_payload) / 2).max(1)) {
             let part = whole.slice_ref(part);
-            sequences.push(store_part(api, names::parts(stream), Block::for_stream(stream), part).await?);
+            sequences
+                .push(store_part(api, names::parts(stream), HeaderBlock::for_stream(stream), part).await?);
         }
         let list: Vec<_> = sequences.iter().map(u64::to_string).collect();
-        let head = Block::for_stream(stream).with(PARTS, &list.join(","));
+        let head = HeaderBlock::for_stream(stream).with(PARTS, &list.join(","));
         store_part(api, names::subject(stream), head, Bytes::new()).await
     };
     let Err(error) = stored.await else { return Ok(()) };
@@ -53,26 +54,26 @@ pub(super) async fn store_copy(
 }
 
 /// Waits for a leader, because a caller that starts again would leave the earlier parts behind.
-async fn store_part(api: Api<'_>, subject: String, headers: Block, body: Bytes) -> Result<u64> {
+async fn store_part(api: Api<'_>, subject: String, headers: HeaderBlock, body: Bytes) -> Result<u64> {
     let (subject, headers) = (Bytes::from(subject), headers.end());
-    api.through_election(|| api.store(subject.clone(), &headers, body.clone())).await
+    api.retry_during_election(|| api.store(subject.clone(), &headers, body.clone())).await
 }
 
 /// Converts a stored message, and loads its parts if it has some. Returns their sequences, too.
 pub(super) async fn read(
     api: Api<'_>,
     frame: Frame,
-    place: &Place<'_>,
+    location: &Location<'_>,
     attempt: u32,
 ) -> Result<(Message, Vec<u64>)> {
-    let is_head = frame.body.is_empty() && frame.subject == names::subject(place.stream);
+    let is_head = frame.body.is_empty() && frame.subject == names::subject(location.stream);
     let Some(list) = is_head.then(|| frame.header(PARTS)).flatten() else {
-        return Ok((message::read(frame, place, attempt), Vec::new()));
+        return Ok((message::read(frame, location, attempt), Vec::new()));
     };
-    let (mut whole, mut sequences, subject) = (Vec::new(), Vec::new(), names::parts(place.stream));
+    let (mut whole, mut sequences, subject) = (Vec::new(), Vec::new(), names::parts(location.stream));
     let listed: Vec<_> = list.split(|byte| *byte == b',').map(wire::number::<u64>).collect();
     for sequence in listed.iter().flatten().take(MAX_PARTS) {
-        let part = Box::pin(api.message(place.stream, *sequence, &subject)).await?;
+        let part = Box::pin(api.message(location.stream, *sequence, &subject)).await?;
         if let Some(part) = part.filter(|part| part.seq == *sequence) {
             whole.extend_from_slice(&part.data);
             sequences.push(part.seq);
@@ -81,7 +82,7 @@ pub(super) async fn read(
     let end_of_headers = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n");
     let mut body = Bytes::from(whole);
     let headers = end_of_headers.map_or_else(|| frame.headers.clone(), |end| body.split_to(end + 4));
-    let message = message::read(Frame { headers, body, ..frame }, place, attempt);
+    let message = message::read(Frame { headers, body, ..frame }, location, attempt);
     if sequences.len() == listed.len() {
         return Ok((message, sequences));
     }
@@ -89,7 +90,8 @@ pub(super) async fn read(
         "this large message is incomplete, because it was stored in parts and one part was deleted from the \
          stream",
     );
-    let letter = DeadLetter { cause, attempts: attempt, queue: place.queue.into(), at: SystemClock.wall() };
+    let letter =
+        DeadLetter { cause, attempts: attempt, queue: location.queue.into(), at: SystemClock.wall() };
     Ok((DeadLetter::mark_pending(letter.write_to(&message)), sequences))
 }
 

@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle};
 
 use super::LOG;
 use super::connection::{self, Session};
-use super::pull::Room;
+use super::pull::Budget;
 use super::servers::Servers;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
@@ -48,7 +48,7 @@ impl Pool {
     /// Returns the connection for a new source.
     pub(super) fn add_source(self: &Arc<Self>) -> PooledConnection {
         let (shared, now) = (self.join(|| self.new_connection()), SystemClock.now());
-        let state = State { place: Place::Shared(shared), busy_until: now, next_move: now };
+        let state = State { assignment: Assignment::Shared(shared), busy_until: now, next_move: now };
         PooledConnection { pool: Arc::clone(self), state: Mutex::new(state) }
     }
 
@@ -86,23 +86,23 @@ pub(super) struct PooledConnection {
 }
 
 struct State {
-    place: Place,
+    assignment: Assignment,
     busy_until: Instant,
     /// The earliest time for an attempt to open a connection of its own.
     next_move: Instant,
 }
 
-enum Place {
+enum Assignment {
     Shared(Arc<Shared>),
-    Own(Connection),
+    Dedicated(Connection),
     Closed,
 }
 
-impl Place {
+impl Assignment {
     fn connection(&self) -> Result<Connection> {
         match self {
             Self::Shared(shared) => Ok(Arc::clone(&shared.connection)),
-            Self::Own(connection) => Ok(Arc::clone(connection)),
+            Self::Dedicated(connection) => Ok(Arc::clone(connection)),
             Self::Closed => Err(Error::new(ErrorKind::Closed, "connect")),
         }
     }
@@ -111,13 +111,13 @@ impl Place {
 impl PooledConnection {
     /// Returns the session. Connects first if necessary. Cancel safe.
     pub(super) async fn get(&self) -> Result<Arc<Session>> {
-        let connection = self.state.lock().place.connection()?;
+        let connection = self.state.lock().assignment.connection()?;
         connection.get().await
     }
 
     /// Returns the session if it is usable.
     pub(super) fn current(&self) -> Option<Arc<Session>> {
-        self.state.lock().place.connection().ok()?.current()
+        self.state.lock().assignment.connection().ok()?.current()
     }
 
     /// Returns the number of connections that the broker has lost, for any purpose.
@@ -126,43 +126,43 @@ impl PooledConnection {
     }
 
     /// Returns the session for a pull, and the room that it has. A busy source first moves to a connection of its own.
-    pub(super) async fn for_pull(&self, queue: &str) -> Result<(Arc<Session>, Room)> {
+    pub(super) async fn for_pull(&self, queue: &str) -> Result<(Arc<Session>, Budget)> {
         if self.needs_new_connection() {
-            Box::pin(self.move_out(queue)).await;
+            Box::pin(self.open_dedicated(queue)).await;
         }
-        let (connection, room) = {
+        let (connection, budget) = {
             let state = self.state.lock();
-            let room = match state.place {
-                Place::Own(_) => Room::Whole,
-                _ if SystemClock.now() < state.busy_until => Room::Part,
-                _ => Room::Small,
+            let budget = match state.assignment {
+                Assignment::Dedicated(_) => Budget::Dedicated,
+                _ if SystemClock.now() < state.busy_until => Budget::BusyShared,
+                _ => Budget::Quiet,
             };
-            (state.place.connection()?, room)
+            (state.assignment.connection()?, budget)
         };
-        Ok((connection.get().await?, room))
+        Ok((connection.get().await?, budget))
     }
 
-    /// Notes that the source needs more than [`Room::Small`]. If it has no neighbours, it just keeps its connection.
+    /// Notes that the source needs more than [`Budget::Quiet`]. If it has no neighbours, it just keeps its connection.
     pub(super) fn note_busy(&self) {
         let mut state = self.state.lock();
         state.busy_until = after(SystemClock.now(), BUSY_TIME);
-        if let Place::Shared(shared) = &state.place
+        if let Assignment::Shared(shared) = &state.assignment
             && let Some(connection) = self.pool.take_if_alone(shared)
         {
-            state.place = Place::Own(connection);
+            state.assignment = Assignment::Dedicated(connection);
         }
     }
 
     fn needs_new_connection(&self) -> bool {
         let state = self.state.lock();
-        matches!(state.place, Place::Shared(_))
+        matches!(state.assignment, Assignment::Shared(_))
             && (state.next_move..state.busy_until).contains(&SystemClock.now())
     }
 
     /// Opens a connection for this source alone. If that fails, as at the limit of an account, the source stays.
-    async fn move_out(&self, queue: &str) {
-        let own = self.pool.new_connection();
-        if let Err(error) = own.get().await {
+    async fn open_dedicated(&self, queue: &str) {
+        let dedicated = self.pool.new_connection();
+        if let Err(error) = dedicated.get().await {
             self.state.lock().next_move = after(SystemClock.now(), BUSY_TIME);
             tracing::info!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
@@ -171,23 +171,23 @@ impl PooledConnection {
             return;
         }
         let mut state = self.state.lock();
-        if !matches!(state.place, Place::Closed) {
-            state.place = Place::Own(own);
+        if !matches!(state.assignment, Assignment::Closed) {
+            state.assignment = Assignment::Dedicated(dedicated);
         }
     }
 
     /// Returns to a shared connection, if the source is no longer busy.
     pub(super) fn share_if_quiet(&self) {
         let mut state = self.state.lock();
-        if let Place::Own(own) = &state.place
+        if let Assignment::Dedicated(dedicated) = &state.assignment
             && state.busy_until <= SystemClock.now()
         {
-            state.place = Place::Shared(self.pool.join(|| Arc::clone(own)));
+            state.assignment = Assignment::Shared(self.pool.join(|| Arc::clone(dedicated)));
         }
     }
 
     /// Leaves the connection for good.
     pub(super) fn close(&self) {
-        self.state.lock().place = Place::Closed;
+        self.state.lock().assignment = Assignment::Closed;
     }
 }

@@ -10,15 +10,15 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
+use super::api::{Api, ELECTION_PAUSE, PubAck, Stream};
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, reserved_key, unready};
-use super::message::{self, Block, SCHEDULE, SCHEDULE_TARGET};
+use super::message::{self, HeaderBlock, SCHEDULE, SCHEDULE_TARGET};
 use super::names::{self, Names, redrive_queue};
 use super::queues::is_private;
-use super::recipients::Recipients;
+use super::recipients::DropDetector;
 use super::registry::NatsRegistry;
-use super::subjects::{Subjects, matches};
+use super::subjects::{SubjectCache, matches};
 use super::{claims, parts};
 use crate::broker::{Once, Published};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
@@ -31,14 +31,14 @@ use crate::drivers::shared::publishing::window::Window;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of places for unconfirmed messages, and the bytes that one place stands for.
-pub(super) const PLACES: u32 = 1_024;
-const PLACE_BYTES: usize = 16 * 1024;
+pub(super) const WINDOW_SLOTS: u32 = 1_024;
+const SLOT_BYTES: usize = 16 * 1024;
 
 /// The time for which the dead letters of a redrive, or messages with keys, share one question about their stream.
-const REUSE: Duration = Duration::from_secs(1);
+const STREAM_INFO_TTL: Duration = Duration::from_secs(1);
 
 /// The destination of a message.
 struct Target<'a> {
@@ -51,14 +51,14 @@ struct Target<'a> {
 pub(super) struct Publisher {
     connection: Arc<Reconnecting<Session>>,
     window: Window,
-    limit: Duration,
+    timeout: Duration,
     /// The streams that are known to allow schedules. The server cannot turn them off again.
     scheduling: Mutex<HashSet<String>>,
-    subjects: Subjects,
+    subjects: SubjectCache,
     /// The messages that wait for the leader of their stream.
     line: Line,
     owners: Arc<Owners<NatsRegistry>>,
-    recipients: Recipients,
+    drop_detector: DropDetector,
     /// The streams of some queues, and the ends of their use. The lock is fair, so the messages keep their order.
     recent: tokio::sync::Mutex<HashMap<String, (Arc<Stream>, Instant)>>,
 }
@@ -67,18 +67,18 @@ impl Publisher {
     pub(super) fn new(
         connection: Arc<Reconnecting<Session>>,
         owners: Arc<Owners<NatsRegistry>>,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Self {
-        let limit = limit.unwrap_or(DEFAULT_LIMIT);
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         Self {
             connection,
-            window: Window::new(PLACES),
-            limit,
+            window: Window::new(WINDOW_SLOTS),
+            timeout,
             scheduling: Mutex::default(),
-            subjects: Subjects::default(),
+            subjects: SubjectCache::default(),
             line: Line::default(),
             owners,
-            recipients: Recipients::default(),
+            drop_detector: DropDetector::default(),
             recent: tokio::sync::Mutex::default(),
         }
     }
@@ -135,7 +135,8 @@ impl Publisher {
         let stream = names::stream(queue);
         let target =
             Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
-        let block = once.map(Once::key).into_iter().fold(Block::for_stream(&stream), Block::with_key);
+        let block =
+            once.map(Once::key).into_iter().fold(HeaderBlock::for_stream(&stream), HeaderBlock::with_key);
         self.store(target, block.with_route_of(message), message, || self.check_window(queue, once)).await
     }
 
@@ -151,7 +152,7 @@ impl Publisher {
         let block = once
             .map(Once::key)
             .into_iter()
-            .fold(Block::for_stream(&stream), Block::with_key)
+            .fold(HeaderBlock::for_stream(&stream), HeaderBlock::with_key)
             .with(SCHEDULE, &format!("@at {due}"))
             .with(SCHEDULE_TARGET, &names::subject(&stream));
         // A schedule replaces an earlier one with the same subject.
@@ -184,7 +185,7 @@ impl Publisher {
         };
         let target = Target { stream: &stream, subject: subject.to_owned().into(), unroutable: &unroutable };
         // A header that names the stream would make other streams refuse their copies of the message.
-        self.store(target, Block::new(), message, check).await.map(drop)
+        self.store(target, HeaderBlock::new(), message, check).await.map(drop)
     }
 
     pub(super) async fn broadcast(&self, topic: &str, message: &Message) -> Result<()> {
@@ -192,7 +193,7 @@ impl Publisher {
         let stream = names::topic(topic);
         let target =
             Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
-        match self.store(target, Block::for_stream(&stream), message, no_check).await {
+        match self.store(target, HeaderBlock::for_stream(&stream), message, no_check).await {
             // The topic has never had a subscriber.
             Err(error) if error.kind() == ErrorKind::Unroutable => return Ok(()),
             stored => _ = stored?,
@@ -235,7 +236,7 @@ impl Publisher {
         }
     }
 
-    /// Like [`stream`](Self::stream), but the settings can be as old as [`REUSE`].
+    /// Like [`stream`](Self::stream), but the settings can be as old as [`STREAM_INFO_TTL`].
     async fn recent_stream(&self, queue: &str) -> Result<Arc<Stream>> {
         let mut recent = self.recent.lock().await;
         let now = SystemClock.now();
@@ -244,21 +245,21 @@ impl Publisher {
         }
         recent.retain(|_, (_, end)| now < *end);
         let stream = Arc::new(self.stream(queue).await?);
-        recent.insert(queue.to_owned(), (Arc::clone(&stream), after(SystemClock.now(), REUSE)));
+        recent.insert(queue.to_owned(), (Arc::clone(&stream), after(SystemClock.now(), STREAM_INFO_TTL)));
         Ok(stream)
     }
 
     async fn store<C: Future<Output = Result<()>>>(
         &self,
         target: Target<'_>,
-        block: Block,
+        block: HeaderBlock,
         message: &Message,
         check: impl Fn() -> C,
     ) -> Result<Published> {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
         let confirmation = &OnceLock::new();
         let store = |session: Arc<Session>| async move {
-            let end = after(SystemClock.now(), self.limit / 2);
+            let end = after(SystemClock.now(), self.timeout / 2);
             loop {
                 if let Some(stored) =
                     api(&session).confirm(subject.clone(), headers, message.body().clone()).await?
@@ -273,10 +274,10 @@ impl Publisher {
             }
         };
         self.send(&target, message, check, store).await?;
-        let Confirmation { seq: sequence, duplicate } = confirmation.get().copied().unwrap_or_default();
+        let PubAck { seq: sequence, duplicate } = confirmation.get().copied().unwrap_or_default();
         if sequence >= claims::LOWEST_SEQUENCE
             && let Some(session) = self.connection.current()
-            && Box::pin(self.recipients.has_dropped(api(&session), target.stream, sequence)).await
+            && Box::pin(self.drop_detector.has_dropped(api(&session), target.stream, sequence)).await
         {
             self.owners.sweep();
             return Err((target.unroutable)(None));
@@ -313,7 +314,7 @@ impl Publisher {
         };
         let is_connected = &|| self.connection.current().is_some();
         let route = Route { line: target.stream, is_connected, on_outage: OnOutage::Wait };
-        let sent = self.window.publish(self.limit, weight(message), route, prepare, send).await;
+        let sent = self.window.publish(self.timeout, weight(message), route, prepare, send).await;
         // The message was not in flight when the time ended, so the outcome is known.
         sent.map_err(|error| obstacle.filter(|_| error.kind() == ErrorKind::Unconfirmed).unwrap_or(error))
     }
@@ -328,34 +329,34 @@ impl Publisher {
         store: &impl Fn(Arc<Session>) -> F,
         obstacle: &mut Option<Error>,
     ) -> Result<()> {
-        let (mut asking, mut cause) = (pin!(self.find_obstacle(target).fuse()), no_leader(target.stream));
-        let end = after(SystemClock.now(), self.limit);
-        let mut spot = self.line.join(target.stream, ticket, end);
+        let (mut diagnosis, mut cause) = (pin!(self.find_obstacle(target).fuse()), no_leader(target.stream));
+        let end = after(SystemClock.now(), self.timeout);
+        let mut position = self.line.join(target.stream, ticket, end);
         loop {
             *obstacle = Some(cause.clone());
-            let leads = spot.is_first();
+            let leads = position.is_first();
             let turn = async {
                 if leads {
                     SystemClock.sleep(ELECTION_PAUSE).await;
                 }
-                spot.until_first().await;
+                position.until_first().await;
                 self.connection.get().await
             };
             let session = tokio::select! {
                 biased;
-                found = &mut asking => {
+                found = &mut diagnosis => {
                     cause = found?;
                     continue;
                 }
                 session = turn => session?,
             };
             *obstacle = None;
-            let kept = leads.then_some(spot);
+            let kept = leads.then_some(position);
             match store(session).await {
                 Err(error) if found_no_stream(&error) => {}
                 stored => return stored,
             }
-            spot = kept.unwrap_or_else(|| self.line.join(target.stream, ticket, end));
+            position = kept.unwrap_or_else(|| self.line.join(target.stream, ticket, end));
         }
     }
 
@@ -421,7 +422,7 @@ fn api(session: &Session) -> Api<'_> {
 }
 
 fn weight(message: &Message) -> u32 {
-    u32::try_from(message.body().len() / PLACE_BYTES + 1).unwrap_or(PLACES)
+    u32::try_from(message.body().len() / SLOT_BYTES + 1).unwrap_or(WINDOW_SLOTS)
 }
 
 /// Returns true if the subject of a message belongs to no stream, or to another one than expected.
@@ -433,5 +434,5 @@ fn found_no_stream(error: &Error) -> bool {
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["NATS", &time(DEFAULT_LIMIT), &time(super::queues::DEFAULT_LEASE)]);
+    assert_row(&["NATS", &time(DEFAULT_TIMEOUT), &time(super::queues::DEFAULT_LEASE)]);
 }

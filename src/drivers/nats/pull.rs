@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::api::ConsumerConfig;
-use super::connection::{LIMIT, Session};
+use super::connection::{REPLY_TIMEOUT, Session};
 use super::delivery::repair_subjects;
 use super::durable::Durable;
 use super::wire::{self, Frame};
@@ -31,10 +31,10 @@ const MAX_UNCHECKED_BYTES: usize = 32 << 20;
 const MAX_SHARED_BYTES: usize = 4 << 20;
 
 /// The lowest `max_waiting` for long requests. The server drops one without a reply while all places are taken.
-const ENOUGH_PLACES: usize = 100;
+const MIN_MAX_WAITING: usize = 100;
 
 /// The pause after the server has refused a request, because it has enough from other clients.
-const CROWDED_PAUSE: Duration = Duration::from_millis(25);
+const MAX_WAITING_DELAY: Duration = Duration::from_millis(25);
 
 /// The longest wait for a message without taking it.
 pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
@@ -43,37 +43,37 @@ pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
 const HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// The header of a status with the number of messages that the request has not got.
-const UNFILLED: &str = "Nats-Pending-Messages";
+const PENDING_MESSAGES: &str = "Nats-Pending-Messages";
 
 /// The share of its connection that a batch may take.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Room {
+pub(super) enum Budget {
     /// The source is quiet, and shares its connection.
-    Small,
+    Quiet,
     /// The source is busy, but could not open a connection of its own.
-    Part,
+    BusyShared,
     /// The source has the connection to itself.
-    Whole,
+    Dedicated,
 }
 
-impl Room {
+impl Budget {
     /// Returns the limit for a batch. Only in a small room does it apply to a single message, too.
     fn bytes(self) -> usize {
         match self {
-            Self::Small => MIN_BYTES,
-            Self::Part => MAX_SHARED_BYTES,
-            Self::Whole => MAX_UNCHECKED_BYTES,
+            Self::Quiet => MIN_BYTES,
+            Self::BusyShared => MAX_SHARED_BYTES,
+            Self::Dedicated => MAX_UNCHECKED_BYTES,
         }
     }
 }
 
 /// The result of a pull.
 pub(super) enum Pulled {
-    /// A batch for which [`Room::Small`] is enough.
+    /// A batch for which [`Budget::Quiet`] is enough.
     Small(Vec<Frame>),
     Large(Vec<Frame>),
-    /// No message was taken, because the next batch needs more than [`Room::Small`].
-    NoRoom,
+    /// No message was taken, because the next batch needs more than [`Budget::Quiet`].
+    OverBudget,
 }
 
 /// The limits that a consumer sets for requests.
@@ -120,7 +120,10 @@ impl Puller {
 
     /// Returns an error if the user may not ask for messages. The request is invalid, so it takes none.
     pub(super) async fn check_permission(&self, session: &Session) -> Result<()> {
-        match session.unless_silent(LIMIT, session.send("open", self.subject.clone(), b"", "{").get()).await {
+        match session
+            .await_reply(REPLY_TIMEOUT, session.send("open", self.subject.clone(), b"", "{").get())
+            .await
+        {
             Some(Err(error)) if !error.is_transient() => Err(error),
             // The first fetch reports any other fault that lasts.
             _ => Ok(()),
@@ -134,24 +137,24 @@ impl Puller {
     pub(super) async fn pull(
         &self,
         session: &Session,
-        room: Room,
+        budget: Budget,
         Fetch { max, bytes }: Fetch,
         wait: Duration,
         is_ordered: bool,
     ) -> Result<Pulled> {
         let (limits, capacity) = (self.limits(), self.capacity.load(Ordering::Relaxed));
         let (max, bytes) = match limits.skips_large || is_ordered && self.durable.may_redeliver() {
-            true if room == Room::Small => return Ok(Pulled::NoRoom),
-            true => (max.min(room.bytes() / session.server.max_payload.clamp(1, room.bytes())), 0),
-            false => (max, bytes.clamp(1, limits.bytes.min(capacity).min(room.bytes()))),
+            true if budget == Budget::Quiet => return Ok(Pulled::OverBudget),
+            true => (max.min(budget.bytes() / session.server.max_payload.clamp(1, budget.bytes())), 0),
+            false => (max, bytes.clamp(1, limits.bytes.min(capacity).min(budget.bytes()))),
         };
         let wait = wait.min(limits.wait);
         let (frames, end) = self.request(session, max.min(limits.batch), bytes, wait).await?;
         Ok(match end {
-            End::TooLarge if frames.is_empty() && room == Room::Small => Pulled::NoRoom,
+            End::TooLarge if frames.is_empty() && budget == Budget::Quiet => Pulled::OverBudget,
             End::TooLarge if frames.is_empty() => Pulled::Large(self.request(session, 1, 0, wait).await?.0),
-            End::Crowded if frames.is_empty() => {
-                SystemClock.sleep(CROWDED_PAUSE).await;
+            End::TooManyWaiting if frames.is_empty() => {
+                SystemClock.sleep(MAX_WAITING_DELAY).await;
                 Pulled::Small(frames)
             }
             End::TooLarge => Pulled::Large(frames),
@@ -165,7 +168,7 @@ impl Puller {
     /// Returns true if the settings of the consumer allow [`watch`](Self::watch).
     pub(super) fn may_watch(&self) -> bool {
         let limits = self.limits();
-        !limits.skips_large && limits.waiting >= ENOUGH_PLACES && self.durable.fault().is_none()
+        !limits.skips_large && limits.waiting >= MIN_MAX_WAITING && self.durable.fault().is_none()
     }
 
     /// Waits for up to [`LONG_WAIT`], and returns true if a message is available. Cancel safe.
@@ -180,12 +183,12 @@ impl Puller {
         });
         let mut replies = session.send_for_many("wait", self.subject.clone(), request.to_string(), 1);
         let end = loop {
-            match replies.next(HEARTBEAT + LIMIT).await {
+            match replies.next(HEARTBEAT + REPLY_TIMEOUT).await {
                 Ok(frame) if matches!(frame.status(), Some((100, _))) => {}
                 reply => break reply.and_then(|frame| End::of(&frame)),
             }
         };
-        end.map(|end| matches!(end, End::TooLarge)).inspect_err(|_| self.durable.doubt())
+        end.map(|end| matches!(end, End::TooLarge)).inspect_err(|_| self.durable.invalidate())
     }
 
     /// Sends one request. With 0 `bytes`, the size has no limit. Returns an error only if no message has arrived.
@@ -203,7 +206,7 @@ impl Puller {
         let (mut frames, mut expected, mut size, mut end) = (Vec::new(), max, 0, End::Done);
         // The server sends no status after a batch that has exactly the allowed size.
         while frames.len() < expected && (bytes == 0 || size < bytes) {
-            let status = match replies.next(LIMIT).await {
+            let status = match replies.next(REPLY_TIMEOUT).await {
                 Ok(mut frame) if !frame.reply.is_empty() => {
                     repair_subjects(&mut frame);
                     size += frame.size();
@@ -213,10 +216,10 @@ impl Puller {
                 Ok(frame) => End::of(&frame).map(|end| (end, frame)),
                 Err(error) => Err(error),
             };
-            match status.inspect_err(|_| self.durable.doubt()) {
+            match status.inspect_err(|_| self.durable.invalidate()) {
                 // In a cluster, the status can overtake messages that are being replicated.
                 Ok((reason, frame)) => {
-                    let unfilled = frame.header(UNFILLED).and_then(wire::number).unwrap_or(max);
+                    let unfilled = frame.header(PENDING_MESSAGES).and_then(wire::number).unwrap_or(max);
                     (end, expected) = (reason, max.saturating_sub(unfilled));
                 }
                 Err(error) if frames.is_empty() => return Err(error),
@@ -241,7 +244,7 @@ enum End {
     Done,
     /// The next message exceeds the limit in bytes.
     TooLarge,
-    Crowded,
+    TooManyWaiting,
 }
 
 impl End {
@@ -251,7 +254,7 @@ impl End {
         match frame.status().unwrap_or((0, "")) {
             (0, "") => Err(Error::new(ErrorKind::Refused, "receive")
                 .with_message("the server's reply to a pull request has no status code")),
-            (408, "Requests Pending") | (409, "Exceeded MaxWaiting") => Ok(Self::Crowded),
+            (408, "Requests Pending") | (409, "Exceeded MaxWaiting") => Ok(Self::TooManyWaiting),
             (404 | 408, _) | (409, "Batch Completed" | "Leadership Change" | "Server Shutdown") => {
                 Ok(Self::Done)
             }

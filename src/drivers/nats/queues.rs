@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
-use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
+use super::names::{self, Address, CLAIM_CONSUMER, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, replicas, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
@@ -32,7 +32,7 @@ impl Queue {
         if claims::is_expired(api, &stream).await? {
             return Ok(None);
         }
-        let consumer = if stream.is_claim() && group == DEFAULT_GROUP { CLAIMANT } else { group };
+        let consumer = if stream.is_claim() && group == DEFAULT_GROUP { CLAIM_CONSUMER } else { group };
         match api.consumer(&name, consumer).await? {
             Some(consumer) => Ok(Some(Self { stream, consumer })),
             None if is_private(&stream, group) => Ok(None),

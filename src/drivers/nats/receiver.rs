@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 
 use super::api::Api;
 use super::connection::Session;
-use super::delivery::{Epoch, Numbers};
+use super::delivery::{AckMetadata, Epoch};
 use super::durable::Durable;
-use super::message::{Place, is_marker};
+use super::message::{Location, is_marker};
 use super::names::{DEFAULT_GROUP, Names, redrive_queue};
 use super::pool::PooledConnection;
 use super::pull::{Pulled, Puller};
@@ -27,7 +27,7 @@ use crate::message::Message;
 
 /// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
 /// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.
-const WAIT: Duration = Duration::from_millis(200);
+const FETCH_WAIT: Duration = Duration::from_millis(200);
 
 /// The first version of the server that keeps a redelivery, and its count, if a request has no room for it.
 const WATCHING_SINCE: [u32; 3] = [2, 10, 16];
@@ -59,7 +59,7 @@ pub(super) struct Delivered {
     pub(super) batch: Arc<Batch>,
     /// Shares its bytes with the message.
     pub(super) frame: Frame,
-    pub(super) numbers: Numbers,
+    pub(super) metadata: AckMetadata,
     /// The sequences of its parts, which are deleted after the ack.
     pub(super) parts: Vec<u64>,
     /// True once the dead-letter queue has a copy. Then each further action only acks the message.
@@ -74,7 +74,7 @@ impl Delivered {
     }
 
     pub(super) fn sequence(&self) -> u64 {
-        self.numbers.position.stream_seq
+        self.metadata.position.stream_seq
     }
 
     pub(super) fn is_forgotten(&self) -> bool {
@@ -88,9 +88,9 @@ pub(super) type Token = Arc<Delivered>;
 #[derive(Clone, Default)]
 pub(super) struct Hazards {
     /// Acks would also reach a [twin](super::twins).
-    pub(super) of_acks: Option<Error>,
+    pub(super) acks: Option<Error>,
     /// The dead-letter queue would lose messages.
-    pub(super) of_dead_letters: Option<Error>,
+    pub(super) dead_letters: Option<Error>,
 }
 
 pub(super) struct Receiver {
@@ -114,7 +114,7 @@ pub(super) struct Receiver {
 impl Receiver {
     pub(super) async fn open(session: &Arc<Session>, names: Names) -> Result<Self> {
         let (main, redriven) = Box::pin(Queue::open(Api { session, operation: "open" }, &names)).await?;
-        let max_age = Mutex::new(retention::of_stream(&main.stream));
+        let max_age = Mutex::new(retention::stream_max_age(&main.stream));
         let puller = |Queue { stream, consumer }| {
             let is_own =
                 (is_private(&stream, &consumer.name) || stream.is_claim()) && !names.is_dead_letter_queue();
@@ -172,7 +172,7 @@ impl Receiver {
             *self.redrive_due.lock() = after(SystemClock.now(), REDRIVE_INTERVAL);
             fetched?;
         }
-        self.fetch_from(connection, &self.main, limits, WAIT).await
+        self.fetch_from(connection, &self.main, limits, FETCH_WAIT).await
     }
 
     async fn fetch_from(
@@ -183,12 +183,12 @@ impl Receiver {
         wait: Duration,
     ) -> Result<Vec<(Message, Token)>> {
         let (durable, mut may_repeat) = (&puller.durable, true);
-        let (session, mark, asked_at, frames) = loop {
-            let (session, room) = connection.for_pull(&self.names.queue).await?;
-            if durable.is_doubtful(&session) {
+        let (session, snapshot, asked_at, frames) = loop {
+            let (session, budget) = connection.for_pull(&self.names.queue).await?;
+            if durable.is_stale(&session) {
                 durable.refresh(&session, "receive").await;
             }
-            if let Some(fault) = durable.fault().or_else(|| self.hazards.lock().of_acks.clone()) {
+            if let Some(fault) = durable.fault().or_else(|| self.hazards.lock().acks.clone()) {
                 // An error pauses the source, and so the messages that it already has. A look reports the fault, too.
                 if !self.has_deliveries() {
                     return Err(fault);
@@ -196,14 +196,14 @@ impl Receiver {
                 SystemClock.sleep(wait).await;
                 return Ok(Vec::new());
             }
-            let (mark, asked_at) = (durable.mark(), SystemClock.now());
-            match puller.pull(&session, room, limits, wait, self.is_ordered.load(Ordering::Relaxed)).await {
-                Ok(Pulled::Small(frames)) => break (session, mark, asked_at, frames),
+            let (snapshot, asked_at) = (durable.snapshot(), SystemClock.now());
+            match puller.pull(&session, budget, limits, wait, self.is_ordered.load(Ordering::Relaxed)).await {
+                Ok(Pulled::Small(frames)) => break (session, snapshot, asked_at, frames),
                 Ok(Pulled::Large(frames)) => {
                     connection.note_busy();
-                    break (session, mark, asked_at, frames);
+                    break (session, snapshot, asked_at, frames);
                 }
-                Ok(Pulled::NoRoom) => connection.note_busy(),
+                Ok(Pulled::OverBudget) => connection.note_busy(),
                 // The request can have exceeded a new limit of the consumer.
                 Err(error) if error.kind() == ErrorKind::Refused && error.is_transient() && may_repeat => {
                     may_repeat = false;
@@ -216,10 +216,10 @@ impl Receiver {
         };
         let session = &session;
         let Some(first) = frames.first() else { return Ok(Vec::new()) };
-        if Numbers::of(first).is_some_and(|numbers| mark.is_ahead_of(numbers)) {
+        if AckMetadata::of(first).is_some_and(|metadata| snapshot.is_ahead_of(metadata)) {
             durable.refresh(session, "receive").await;
         }
-        let epoch = durable.note_deliveries(mark, frames.iter().filter_map(Numbers::of));
+        let epoch = durable.note_deliveries(snapshot, frames.iter().filter_map(AckMetadata::of));
         // A stream that republishes only headers stores such messages, too. So the consumer decides.
         let lacks_body = |frame: &Frame| frame.body.is_empty() && frame.header(BODY_SIZE).is_some();
         if frames.iter().any(lacks_body)
@@ -250,17 +250,17 @@ impl Receiver {
     }
 
     async fn convert(&self, api: Api<'_>, batch: &Arc<Batch>, frame: Frame) -> Result<(Message, Token)> {
-        let numbers = Numbers::of(&frame).ok_or_else(|| {
+        let metadata = AckMetadata::of(&frame).ok_or_else(|| {
             api.error(
                 ErrorKind::Other,
                 "the message cannot be acked, because its JetStream ack subject has an unknown format",
             )
         })?;
-        let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
+        let (message, parts) = self.read(api, &batch.puller.durable, &frame, metadata).await?;
         let max_age = self.max_age.lock().filter(|_| Arc::ptr_eq(&batch.puller, &self.main));
-        let message = message.with_retention(retention::of_message(&frame, max_age));
+        let message = message.with_retention(retention::message_max_age(&frame, max_age));
         let (batch, leased_at) = (Arc::clone(batch), Mutex::new(batch.asked_at));
-        let delivered = Delivered { batch, frame, numbers, parts, is_copied: false.into(), leased_at };
+        let delivered = Delivered { batch, frame, metadata, parts, is_copied: false.into(), leased_at };
         Ok((message, Arc::new(delivered)))
     }
 
@@ -270,13 +270,13 @@ impl Receiver {
         api: Api<'_>,
         durable: &Durable,
         frame: &Frame,
-        Numbers { deliveries, position, stored_at }: Numbers,
+        AckMetadata { deliveries, position, stored_at }: AckMetadata,
     ) -> Result<(Message, Vec<u64>)> {
-        let place =
-            Place { queue: &self.names.queue, stream: &durable.stream, sequence: position.stream_seq };
+        let location =
+            Location { queue: &self.names.queue, stream: &durable.stream, sequence: position.stream_seq };
         let (subject, headers, body) = (frame.subject.clone(), frame.headers.clone(), frame.body.clone());
         let (message, parts) =
-            parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &place, deliveries)
+            parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &location, deliveries)
                 .await?;
         Ok((message.with_ready_at_millis(stored_at), parts))
     }
@@ -284,7 +284,7 @@ impl Receiver {
     /// Returns the error that names a deleted stream or consumer, or the claim that has taken their name. `None` if both
     /// exist, or if that is unknown.
     pub(super) async fn explain(&self, session: &Arc<Session>, puller: &Arc<Puller>) -> Option<Error> {
-        if puller.durable.read_briefly(session, "receive").await.ok()?.is_some() {
+        if puller.durable.read_with_timeout(session, "receive").await.ok()?.is_some() {
             return None;
         }
         let (api, Names { queue, group, .. }) = (Api { session, operation: "receive" }, &self.names);
@@ -305,7 +305,7 @@ impl Receiver {
     pub(super) async fn watch(&self, session: &Arc<Session>) -> Result<()> {
         let may_watch = session.server.is_at_least(WATCHING_SINCE)
             && self.pullers().all(|puller| puller.may_watch())
-            && self.hazards.lock().of_acks.is_none();
+            && self.hazards.lock().acks.is_none();
         if !may_watch || self.could_reorder(session).await? {
             return Ok(());
         }
@@ -332,12 +332,12 @@ impl Receiver {
             return Ok(true);
         }
         for puller in self.pullers() {
-            let found = puller.durable.read_briefly(session, "wait").await;
+            let found = puller.durable.read_with_timeout(session, "wait").await;
             if !matches!(&found, Ok(Some(found)) if found.num_ack_pending == 0) {
                 *self.unacked_until.lock() = after(SystemClock.now(), UNACKED_INTERVAL);
                 // The messages are those of another process, which may have crashed.
                 if !self.has_deliveries() {
-                    puller.durable.doubt();
+                    puller.durable.invalidate();
                 }
                 return found.map(|_| true);
             }

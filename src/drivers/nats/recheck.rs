@@ -24,34 +24,34 @@ use crate::error::{Chain, ErrorKind, Result};
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time for which such looks read only the consumers.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time without a new delivery after which a consumer at its `max_ack_pending` counts as blocked.
-const FULL_LIMIT: Duration = Duration::from_secs(5);
+const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 /// The streams of a source. A missing one is `None`.
-struct Survey {
+struct Streams {
     main: Option<Stream>,
     dead_letters: Option<Stream>,
     redriven: Option<Stream>,
 }
 
 /// The memory between the looks of one source.
-pub(super) struct Lookout {
+pub(super) struct Checker {
     /// The consumer when the source opened.
     first: Arc<Consumer>,
     /// The last survey, and the time of the next one.
-    survey: Mutex<Option<(Arc<Survey>, Instant)>>,
+    streams: Mutex<Option<(Arc<Streams>, Instant)>>,
     /// The position at which the consumer was found full, and since when.
     full: Mutex<Option<(u64, Instant)>>,
     /// The last `ack_wait` that the source has tried to give its redrive queue.
     tried_lease: Mutex<i64>,
 }
 
-impl Lookout {
+impl Checker {
     pub(super) fn new(receiver: &Receiver) -> Self {
         let first = receiver.main.durable.known();
-        Self { first, survey: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
+        Self { first, streams: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
     }
 
     pub(super) async fn check(
@@ -76,14 +76,13 @@ impl Lookout {
             }
             read => read?,
         }
-        if let Some(fault) = receiver.main.durable.fault().or_else(|| receiver.hazards.lock().of_acks.clone())
-        {
+        if let Some(fault) = receiver.main.durable.fault().or_else(|| receiver.hazards.lock().acks.clone()) {
             return Err(fault);
         }
-        let (consumer, survey) = (receiver.main.durable.known(), self.survey.lock().clone());
+        let (consumer, streams) = (receiver.main.durable.known(), self.streams.lock().clone());
         self.check_consumer(&consumer, session.options.endpoint.lease, &mut findings);
-        if let Some((survey, _)) = survey {
-            check_streams(api, receiver, &survey, &mut findings);
+        if let Some((streams, _)) = streams {
+            check_streams(api, receiver, &streams, &mut findings);
         }
         Box::pin(self.check_redrive_consumer(session, receiver, &mut findings)).await;
         Ok(findings)
@@ -104,39 +103,39 @@ impl Lookout {
             }
         }
         let now = SystemClock.now();
-        if self.survey.lock().as_ref().is_some_and(|(_, next)| now < *next) {
+        if self.streams.lock().as_ref().is_some_and(|(_, next)| now < *next) {
             return Ok(());
         }
         // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
-        let seeks_twins =
+        let checks_domains =
             !check.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
-        let twins = receiver.pullers().filter(|_| seeks_twins).map(|puller| &puller.durable);
+        let twins = receiver.pullers().filter(|_| checks_domains).map(|puller| &puller.durable);
         let twins =
             try_join_all(twins.map(|durable| twins::check_existing(api, &durable.stream, &durable.name)));
-        let (survey, twins) = tokio::join!(survey(api, receiver), twins);
-        let (survey, names) = (survey?, &receiver.names);
-        if let Some(main) = &survey.main {
-            *receiver.max_age.lock() = retention::of_stream(main);
+        let (streams, twins) = tokio::join!(read_streams(api, receiver), twins);
+        let (streams, names) = (streams?, &receiver.names);
+        if let Some(main) = &streams.main {
+            *receiver.max_age.lock() = retention::stream_max_age(main);
         }
-        let of_dead_letters =
-            survey.dead_letters.as_ref().zip(survey.main.as_ref()).and_then(|(stream, main)| {
+        let dead_letters =
+            streams.dead_letters.as_ref().zip(streams.main.as_ref()).and_then(|(stream, main)| {
                 checks::target(&names.dead_letters, stream, main, session.server.max_payload).err()
             });
-        let is_final = seeks_twins && twins.is_ok() && of_dead_letters.is_none();
-        *receiver.hazards.lock() = Hazards { of_acks: twins.err(), of_dead_letters };
-        *self.survey.lock() =
-            Some((Arc::new(survey), if is_final { after(now, SURVEY_INTERVAL) } else { now }));
+        let is_final = checks_domains && twins.is_ok() && dead_letters.is_none();
+        *receiver.hazards.lock() = Hazards { acks: twins.err(), dead_letters };
+        *self.streams.lock() =
+            Some((Arc::new(streams), if is_final { after(now, STREAM_CHECK_INTERVAL) } else { now }));
         Ok(())
     }
 
     fn check_consumer(&self, consumer: &Consumer, lease: Option<Duration>, findings: &mut Findings) {
-        checks::warn_of_consumer(consumer, &self.first, lease, findings);
+        checks::add_consumer_warnings(consumer, &self.first, lease, findings);
         let (position, now) = (consumer.delivered.stream_seq, SystemClock.now());
         let mut full = self.full.lock();
         let since = full.filter(|(known, _)| *known == position).map_or(now, |(_, since)| since);
         *full = checks::is_full(consumer).then_some((position, since));
         findings.is_provisional |= full.is_some();
-        if full.is_some() && after(since, FULL_LIMIT) <= now {
+        if full.is_some() && after(since, BLOCKED_AFTER) <= now {
             checks::report_ack_limit(consumer, findings);
         }
     }
@@ -176,7 +175,7 @@ impl Lookout {
     }
 }
 
-async fn survey(api: Api<'_>, receiver: &Receiver) -> Result<Survey> {
+async fn read_streams(api: Api<'_>, receiver: &Receiver) -> Result<Streams> {
     let dead_letters = names::stream(&receiver.names.dead_letters);
     let dead_letters = receiver.names.needs_dead_letter_queue().then(|| api.stream(&dead_letters));
     let redriven = receiver.redriven.as_ref().map(|puller| api.stream(&puller.durable.stream));
@@ -185,7 +184,7 @@ async fn survey(api: Api<'_>, receiver: &Receiver) -> Result<Survey> {
         OptionFuture::from(dead_letters),
         OptionFuture::from(redriven)
     );
-    Ok(Survey {
+    Ok(Streams {
         main: main?,
         dead_letters: dead_letters.unwrap_or(Ok(None))?,
         redriven: redriven.unwrap_or(Ok(None))?,
@@ -193,33 +192,35 @@ async fn survey(api: Api<'_>, receiver: &Receiver) -> Result<Survey> {
 }
 
 /// Only warns, because a source that stops would leave even more messages to the limits of its stream.
-fn check_streams(api: Api<'_>, receiver: &Receiver, survey: &Survey, findings: &mut Findings) {
+fn check_streams(api: Api<'_>, receiver: &Receiver, streams: &Streams, findings: &mut Findings) {
     let (names, consumer) = (&receiver.names, receiver.main.durable.known());
-    let Some(main) = survey.main.as_ref().filter(|_| !names.is_dead_letter_queue()) else { return };
+    let Some(main) = streams.main.as_ref().filter(|_| !names.is_dead_letter_queue()) else { return };
     let is_own = is_private(main, &names.group);
-    checks::warn_of_stream(main, &consumer, is_own, SystemClock.wall(), findings);
+    checks::add_stream_warnings(main, &consumer, is_own, SystemClock.wall(), findings);
     if is_own && api.session.options.replicas != Some(NonZeroU8::MIN) {
-        checks::warn_of_one_replica(main, findings);
+        checks::add_replica_warning(main, findings);
     }
     let mut targets = Vec::new();
     if names.needs_dead_letter_queue() {
-        targets.push((Role::DeadLetters, names.dead_letters.clone(), &survey.dead_letters));
+        targets.push((Role::DeadLetters, names.dead_letters.clone(), &streams.dead_letters));
     }
     if receiver.redriven.is_some() {
-        targets.push((Role::Redrives, redrive_queue(&names.queue, &names.group), &survey.redriven));
+        targets.push((Role::Redrives, redrive_queue(&names.queue, &names.group), &streams.redriven));
     }
     // The first dead letter of an exclusive queue creates its dead-letter queue.
     targets.retain(|(.., stream)| stream.is_some() || names.exclusive.is_none());
     for (role, queue, stream) in targets {
         let found = stream.as_ref().ok_or_else(|| missing(api.operation, &queue));
         let checked = found.and_then(|stream| {
-            checks::warn_of_target(role, stream, main, findings);
+            checks::add_target_warnings(role, stream, main, findings);
             checks::target(&queue, stream, main, api.session.server.max_payload)
         });
         if let Err(error) = checked {
             findings.is_provisional = true;
-            findings
-                .warn(role.subject(), format!("{}: {}", role.harm(), error.message().unwrap_or_default()));
+            findings.warn(
+                role.subject(),
+                format!("{}: {}", role.consequence(), error.message().unwrap_or_default()),
+            );
         }
     }
 }

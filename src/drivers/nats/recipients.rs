@@ -1,39 +1,37 @@
 //! Finds out if a claimed queue has dropped a message that it has confirmed.
 //!
 //! The stream of a crashed owner confirms each message, and drops it. The evidence outlasts each check: a new owner
-//! records where its messages begin, and a sweep keeps the stream for the [`CHECK_LIMIT`] after its last confirmation.
+//! records where its messages begin, and a sweep keeps the stream for the [`OWNER_CHECK_TIMEOUT`] after its last confirmation.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Mutex;
-
 use super::LOG;
 use super::api::Api;
-use super::claims::{CHECK_LIMIT, first_kept, live_reader};
-use super::names::CLAIMANT;
+use super::claims::{OWNER_CHECK_TIMEOUT, first_owned_sequence, live_reader};
+use super::names::CLAIM_CONSUMER;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time for which a publisher assumes that an owner is still there.
-const TRUST: Duration = Duration::from_secs(1);
+const OWNER_CHECK_TTL: Duration = Duration::from_secs(1);
 
 /// The time after which a publisher forgets a queue.
-const MEMORY: Duration = Duration::from_secs(60);
+const ENTRY_TTL: Duration = Duration::from_secs(60);
 
 /// The claimed queues to which a connection has published.
 #[derive(Default)]
-pub(super) struct Recipients(Mutex<State>);
+pub(super) struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
 
 #[derive(Default)]
-struct State {
+struct OwnerChecks {
     /// For each stream, the start of its last check, and the sequences that it has dropped.
     checks: HashMap<String, (Instant, Range<u64>)>,
     has_warned: bool,
 }
 
-impl Recipients {
+impl DropDetector {
     /// Returns true if a stream has dropped the message that it has just confirmed. Returns false if that is unknown.
     pub(super) async fn has_dropped(&self, api: Api<'_>, stream: &str, sequence: u64) -> bool {
         let confirmed_at = SystemClock.now();
@@ -43,10 +41,10 @@ impl Recipients {
             let now = SystemClock.now();
             match state.checks.get(stream) {
                 Some((at, dropped)) if confirmed_at <= *at => return dropped.contains(&sequence),
-                Some((at, dropped)) if now < after(*at, TRUST) && !dropped.contains(&sequence) => {
+                Some((at, dropped)) if now < after(*at, OWNER_CHECK_TTL) && !dropped.contains(&sequence) => {
                     return false;
                 }
-                _ => state.checks.retain(|_, (at, _)| now < after(*at, MEMORY)),
+                _ => state.checks.retain(|_, (at, _)| now < after(*at, ENTRY_TTL)),
             }
             // This result stays if the check fails, so that not each message waits for another one.
             state.checks.insert(stream.to_owned(), (now, 0..0));
@@ -55,11 +53,11 @@ impl Recipients {
             state.checks.insert(stream.to_owned(), (now, dropped.clone()));
             dropped.contains(&sequence)
         };
-        within(&SystemClock, CHECK_LIMIT, check).await.unwrap_or(false)
+        within(&SystemClock, OWNER_CHECK_TIMEOUT, check).await.unwrap_or(false)
     }
 }
 
-impl State {
+impl OwnerChecks {
     fn report(&mut self, stream: &str, error: &Error) {
         let (warns, error) = (error.is_for_missing_permission() && !self.has_warned, Chain(error));
         if warns {
@@ -82,10 +80,10 @@ impl State {
 /// handled the messages before it closed.
 async fn find_dropped(api: Api<'_>, stream: &str) -> Result<Range<u64>> {
     // `first_kept` needs these two in this order.
-    let reader = live_reader(api, stream, CLAIMANT).await?;
+    let reader = live_reader(api, stream, CLAIM_CONSUMER).await?;
     Ok(match api.stream(stream).await? {
         Some(found) if found.is_claim() => {
-            found.first_seq..reader.map_or(u64::MAX, |reader| first_kept(&reader, &found))
+            found.first_seq..reader.map_or(u64::MAX, |reader| first_owned_sequence(&reader, &found))
         }
         // The stream of another program needs no owner.
         _ => 0..0,

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::claims::{self, PAUSE, REMOVAL_LEASE, live_reader, owned_config, owner_of};
-use super::connection::{LIMIT, Session};
+use super::claims::{self, LEASE_RETRY_DELAY, REMOVAL_LEASE, live_reader, owned_config, owner_of};
+use super::connection::{REPLY_TIMEOUT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
 use super::{LOG, queues, replicas, twins};
@@ -83,12 +83,13 @@ impl Registry for NatsRegistry {
             self.note_topic(&stream);
         }
         // Does not wait for the owner, because acks often work while the API of a cluster does not.
-        let (of_lease, of_reader) = tokio::join!(touch(api, &stream, &lease), touch(api, &stream, &consumer));
+        let (lease_touched, reader_touched) =
+            tokio::join!(touch(api, &stream, &lease), touch(api, &stream, &consumer));
         let reader = live_reader(api, &stream, &consumer).await?;
         if reader.is_none_or(|reader| reader.owner() != Some(&ownership.owner)) {
             return Ok(false);
         }
-        of_lease.and(of_reader)?;
+        lease_touched.and(reader_touched)?;
         if ownership.topic.is_none() {
             Box::pin(claims::keep_open(api, &stream)).await?;
         }
@@ -102,7 +103,7 @@ impl Registry for NatsRegistry {
         }
         let (session, Address { stream, consumer }) = (self.connection.get().await?, Address::of(ownership));
         let api = Api { session: &session, operation: "receive" };
-        let found = session.unless_silent(Duration::from_secs(1), owner_of(api, &stream, &consumer)).await;
+        let found = session.await_reply(Duration::from_secs(1), owner_of(api, &stream, &consumer)).await;
         let owner = found.ok_or_else(|| Error::new(ErrorKind::Timeout, "receive"))??;
         Ok(owner.is_some_and(|owner| owner == ownership.owner))
     }
@@ -127,8 +128,8 @@ impl Registry for NatsRegistry {
         let session = self.connection.get().await?;
         let topics = take(&mut *self.topics.lock());
         let api = Api { session: &session, operation: SWEEP };
-        let of_topics = unless_forbidden(&self.skips_topics, remove_subscribers(api, topics)).await;
-        unless_forbidden(&self.skips_claims, remove_claims(api)).await.and(of_topics)
+        let topics_swept = unless_forbidden(&self.skips_topics, remove_subscribers(api, topics)).await;
+        unless_forbidden(&self.skips_claims, remove_claims(api)).await.and(topics_swept)
     }
 }
 
@@ -149,7 +150,7 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
             Some(_) => {
                 match claims::take_lease(api, stream, consumer, &ownership.owner, ownership.lease).await? {
                     Some(holder) if !claims::is_remover(&holder) => return Ok(holder == ownership.owner),
-                    _ => SystemClock.sleep(PAUSE).await,
+                    _ => SystemClock.sleep(LEASE_RETRY_DELAY).await,
                 }
             }
             None => {
@@ -168,7 +169,7 @@ fn stream_config(session: &Session, stream: &str, is_claim: bool) -> Value {
     let mut config = queues::stream_config(session, stream, is_claim);
     config["retention"] = "interest".into();
     if is_claim {
-        config["subjects"] = json!([names::claim_mark(stream)]);
+        config["subjects"] = json!([names::claim_subject(stream)]);
         config["first_seq"] = claims::first_sequence().into();
     }
     config
@@ -190,10 +191,10 @@ async fn create_reader(api: Api<'_>, ownership: &Ownership, address: &Address) -
 async fn touch(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     let renew = || async {
         let reply = api.session.send(api.operation, twins::probe(stream, consumer), b"", "+WPI");
-        let reply = api.session.unless_silent(LIMIT / 2, reply.get()).await;
+        let reply = api.session.await_reply(REPLY_TIMEOUT / 2, reply.get()).await;
         reply.ok_or_else(|| Error::new(ErrorKind::Timeout, api.operation))?.map(drop)
     };
-    api.through_election(renew).await
+    api.retry_during_election(renew).await
 }
 
 /// Runs a part of the sweep, unless the user lacks a permission for it. The server then removes the consumers later.
@@ -226,7 +227,7 @@ async fn remove_subscribers(api: Api<'_>, topics: BTreeSet<String>) -> Result<()
 
 /// Removes many at once, because each removal waits for publishers.
 async fn remove_claims(api: Api<'_>) -> Result<()> {
-    let mut found = api.streams_with(&names::claim_mark("*")).await?;
+    let mut found = api.streams_with(&names::claim_subject("*")).await?;
     found.retain(|stream| stream.is_claim() && stream.content.consumer_count < 2);
     let remove = |name: String| async move { claims::remove_if_expired(api, &name).await.map(drop) };
     stream::iter(found).map(|stream| Ok(stream.name)).try_for_each_concurrent(256, remove).await

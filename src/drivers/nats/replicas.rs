@@ -13,10 +13,10 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
 
 /// The fewest replicas with which a stream keeps working without one of its servers.
-const SAFE: u8 = 3;
+const QUORUM_REPLICAS: u8 = 3;
 
 /// The time for which a stream waits for a server that is starting, and the pause between two tries in that time.
-const JOIN_LIMIT: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_PAUSE: Duration = Duration::from_millis(250);
 
 /// Creates a stream, unless it exists. One for the copies of `origin` gets no fewer replicas than that has.
@@ -36,15 +36,15 @@ pub(super) async fn create_stream(
     if let Some(chosen) = api.session.options.replicas {
         return create(chosen.get()).await;
     }
-    let mut replicas = origin.map_or(SAFE, |origin| origin.num_replicas.max(SAFE));
-    let end = after(SystemClock.now(), JOIN_LIMIT);
+    let mut replicas = origin.map_or(QUORUM_REPLICAS, |origin| origin.num_replicas.max(QUORUM_REPLICAS));
+    let end = after(SystemClock.now(), JOIN_TIMEOUT);
     loop {
         match create(replicas).await {
             Err(error) if lacks_running_server(&error) && SystemClock.now() < end => {
                 SystemClock.sleep(JOIN_PAUSE).await;
             }
             Err(error) if replicas > 1 && Refusal::is(&error, &[Refusal::NOT_CLUSTERED]) => replicas = 1,
-            Err(error) if replicas > 1 && Refusal::is(&error, &Refusal::NO_ROOM) => {
+            Err(error) if replicas > 1 && Refusal::is(&error, &Refusal::NO_CAPACITY) => {
                 tracing::info!(
                     target: LOG, stream = name, replicas, error = %Escaped(Chain(&error)),
                     "the server has no room for this number of replicas; trying with fewer"

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::api::Api;
-use super::connection::LIMIT;
+use super::connection::REPLY_TIMEOUT;
 use super::{LOG, names, replicas};
 use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::clock::{SystemClock, within};
@@ -52,8 +52,8 @@ async fn first_start(api: Api<'_>, subject: String, new: i64) -> Result<i64> {
         return Ok(stored);
     }
     let body = new.to_string();
-    let store = api.through_election(|| api.store(subject.clone().into(), b"", body.clone().into()));
-    let confirmed = within(&SystemClock, LIMIT, store).await;
+    let store = api.retry_during_election(|| api.store(subject.clone().into(), b"", body.clone().into()));
+    let confirmed = within(&SystemClock, REPLY_TIMEOUT, store).await;
     confirmed
         .ok_or_else(|| api.error(ErrorKind::Timeout, format!("stream \"{STREAM}\" did not reply")))??;
     Ok(new)

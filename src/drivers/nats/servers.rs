@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::handshake::{self, Access, Opened, Server};
+use super::handshake::{self, ClientAuth, Opened, Server};
 use super::options::{DEFAULT_PORT, Options};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::connecting::dialer::{Dialer, combine};
@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Host};
 
 /// The time limit for connecting to one server.
-const LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time after which the next server is tried beside a silent one. It is shorter for announced servers, because a
 /// client outside the network of the cluster reaches none of them.
@@ -51,15 +51,15 @@ impl Servers {
 
     /// Connects to the first server that answers.
     pub(super) async fn connect(&self) -> Result<Opened> {
-        let access = &Access::load(&self.options).await?;
+        let auth = &ClientAuth::load(&self.options).await?;
         let candidates = self.candidates();
         let (mut untried, mut attempts, mut errors) =
             (candidates.iter(), FuturesUnordered::new(), Vec::new());
         loop {
             let next = untried.next();
             attempts.extend(next.map(|server| async move {
-                let opening = Box::pin(handshake::open(&self.options, access, server));
-                let opened = within(&SystemClock, LIMIT, opening).await;
+                let opening = Box::pin(handshake::handshake(&self.options, auth, server));
+                let opened = within(&SystemClock, CONNECT_TIMEOUT, opening).await;
                 (&server.address, opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect"))))
             }));
             let is_listed = next.is_none_or(|server| self.options.hosts.contains(&server.address));
@@ -81,7 +81,7 @@ impl Servers {
         let known = self.known();
         let mut announced = known.announced.clone();
         fastrand::shuffle(&mut announced);
-        let listed = self.options.hosts.iter().map(|host| Server { address: host.clone(), certified: None });
+        let listed = self.options.hosts.iter().map(|host| Server { address: host.clone(), tls_name: None });
         let mut all: Vec<_> = listed.chain(announced).collect();
         all.sort_by_key(|server| known.avoided.iter().position(|address| *address == server.address));
         all
@@ -96,7 +96,7 @@ impl Servers {
         let announced = hosts
             .map(|host| host.address(DEFAULT_PORT))
             .filter(|address| !self.options.hosts.contains(address))
-            .map(|address| Server { certified: certified(&address, origin, is_encrypted), address });
+            .map(|address| Server { tls_name: tls_name(&address, origin, is_encrypted), address });
         self.known().announced = announced.take(MAX_ANNOUNCED).collect();
     }
 
@@ -119,8 +119,8 @@ impl Servers {
 ///
 /// Servers usually announce IP addresses, which their certificates lack. And a name from before the encryption may be
 /// forged. In both cases, the server must have the name of `origin`.
-fn certified(address: &Address, origin: &Server, is_encrypted: bool) -> Option<String> {
-    let (trusted, is_ip) = (origin.certified.as_ref()?, |name: &str| name.parse::<IpAddr>().is_ok());
+fn tls_name(address: &Address, origin: &Server, is_encrypted: bool) -> Option<String> {
+    let (trusted, is_ip) = (origin.tls_name.as_ref()?, |name: &str| name.parse::<IpAddr>().is_ok());
     let has_own_name = is_encrypted && (!is_ip(&address.name) || is_ip(trusted));
     Some(if has_own_name { &address.name } else { trusted }.clone())
 }
@@ -136,7 +136,7 @@ fn an_announced_server_has_its_own_name_only_if_that_can_be_trusted() {
         ("10.0.0.2", Some("10.0.0.1"), true, Some("10.0.0.2")),
         ("10.0.0.2", Some("10.0.0.1"), false, Some("10.0.0.1")),
     ] {
-        let origin = Server { address: address("origin"), certified: origin.map(Into::into) };
-        assert_eq!(certified(&address(announced), &origin, is_encrypted).as_deref(), expected);
+        let origin = Server { address: address("origin"), tls_name: origin.map(Into::into) };
+        assert_eq!(tls_name(&address(announced), &origin, is_encrypted).as_deref(), expected);
     }
 }

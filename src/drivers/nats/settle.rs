@@ -25,14 +25,14 @@ use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 
 /// The time for which commands are repeated, and the time limit for a copy.
-const LIMIT: Duration = Duration::from_secs(6);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The shortest and the longest wait for confirmations, before the consumer is read.
-const FIRST_PATIENCE: Duration = Duration::from_millis(250);
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_CONFIRM_WAIT: Duration = Duration::from_millis(250);
+const MAX_CONFIRM_WAIT: Duration = Duration::from_secs(1);
 
 /// The time for which a delivery or a reply shows that the consumer has not been replaced.
-const TRUST: Duration = Duration::from_secs(1);
+const CONSUMER_INFO_TTL: Duration = Duration::from_secs(1);
 
 const ACK: &str = "+ACK";
 const RENEWAL: &str = "+WPI";
@@ -120,9 +120,9 @@ impl Settler<'_> {
                     Err(error) => failed.push((index, Err(error))),
                 }
             }
-            [failed, self.carry_out(acks).await].concat()
+            [failed, self.send_commands(acks).await].concat()
         };
-        let (sent, copied) = join(self.carry_out(commands), dead_letter).await;
+        let (sent, copied) = join(self.send_commands(commands), dead_letter).await;
         sent.into_iter().chain(copied).for_each(|(index, result)| results[index] = result);
         // A delivery outlives its connection, so the engine can repeat the batch on a new one.
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
@@ -163,7 +163,7 @@ impl Settler<'_> {
         let (durable, now) = (&puller.durable, SystemClock.now());
         let is_ours = |token: &Token| Arc::ptr_eq(&token.batch.puller, puller) && !token.is_forgotten();
         let is_earlier = |token: &Token| !ptr::eq(token.batch.session.as_ptr(), Arc::as_ptr(self.session));
-        let is_old = |time: Instant| after(time, TRUST) <= now;
+        let is_old = |time: Instant| after(time, CONSUMER_INFO_TTL) <= now;
         let (mut ours, is_outdated) =
             (batch.iter().filter(|(token, _)| is_ours(token)), is_old(durable.read_at()));
         if !ours.clone().any(|(token, _)| is_earlier(token)) {
@@ -174,7 +174,7 @@ impl Settler<'_> {
             }
             return Ok(());
         }
-        let last = match durable.read_briefly(self.session, "settle").await {
+        let last = match durable.read_with_timeout(self.session, "settle").await {
             Ok(found) => found.map_or(0, |found| found.delivered.stream_seq),
             Err(error) => {
                 return Err(Error::new(ErrorKind::Disconnected, "settle")
@@ -192,7 +192,7 @@ impl Settler<'_> {
 
     fn first_step<'a>(&self, token: &Delivered, action: &'a Action, hazards: &Hazards) -> Result<Step<'a>> {
         let is_last_delivery = || {
-            (1..=i64::from(token.numbers.deliveries)).contains(&token.durable().known().config.max_deliver)
+            (1..=i64::from(token.metadata.deliveries)).contains(&token.durable().known().config.max_deliver)
         };
         // The engine then keeps the message, and retries it in this process.
         let keep = |text| Err(self.api().error(ErrorKind::Refused, text).with_transient(false));
@@ -222,8 +222,8 @@ impl Settler<'_> {
             Action::Retry { .. } | Action::Requeue => Step::Send("-NAK".into()),
         };
         let hazard = match &step {
-            Step::Copy(_) => hazards.of_acks.as_ref().or(hazards.of_dead_letters.as_ref()),
-            Step::Send(text) => hazards.of_acks.as_ref().filter(|_| *text == ACK),
+            Step::Copy(_) => hazards.acks.as_ref().or(hazards.dead_letters.as_ref()),
+            Step::Send(text) => hazards.acks.as_ref().filter(|_| *text == ACK),
         };
         hazard.map_or(Ok(step), |hazard| Err(hazard.clone()))
     }
@@ -247,7 +247,7 @@ impl Settler<'_> {
                 }
             }
         };
-        let copied = self.session.unless_silent(LIMIT, copy).await;
+        let copied = self.session.await_reply(SETTLE_TIMEOUT, copy).await;
         let copied = copied.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle")));
         (index, copied.inspect(|()| token.is_copied.store(true, Ordering::Relaxed)))
     }
@@ -255,7 +255,7 @@ impl Settler<'_> {
     /// Returns the dead letter for a message that the server would not deliver again.
     async fn last_delivery(&self, token: &Delivered) -> Result<Message> {
         let (message, _) =
-            self.receiver.read(self.api(), token.durable(), &token.frame, token.numbers).await?;
+            self.receiver.read(self.api(), token.durable(), &token.frame, token.metadata).await?;
         let names = &self.receiver.names;
         if names.is_dead_letter_queue() {
             return Ok(message);
@@ -264,7 +264,7 @@ impl Settler<'_> {
             "the message was dead-lettered instead of requeued, because it reached the consumer's \
              `max_deliver` and the server would have dropped it; set `max_deliver` to -1",
         );
-        let (attempts, queue) = (token.numbers.deliveries, names.queue.clone());
+        let (attempts, queue) = (token.metadata.deliveries, names.queue.clone());
         Ok(DeadLetter { cause, attempts, queue, at: SystemClock.wall() }.write_to(&message))
     }
 
@@ -273,7 +273,7 @@ impl Settler<'_> {
         let group = if names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
         let (api, stream) = (self.api(), names::stream(dead_letters));
         self.receiver.prepare_dead_letters(api).await?;
-        let stored = api.through_election(|| parts::store_copy(api, &stream, letter, group)).await;
+        let stored = api.retry_during_election(|| parts::store_copy(api, &stream, letter, group)).await;
         stored.map_err(|error| match error.kind() {
             ErrorKind::NotFound if !self.session.has_peers() => missing("dead-letter", dead_letters),
             _ => error.with_context("dead_letter_queue", dead_letters),
@@ -281,7 +281,7 @@ impl Settler<'_> {
     }
 
     /// Sends commands, and deletes the parts of the acked messages. Returns each result with the index of its action.
-    async fn carry_out(&self, mut commands: Vec<Command<'_>>) -> Vec<(usize, Result<()>)> {
+    async fn send_commands(&self, mut commands: Vec<Command<'_>>) -> Vec<(usize, Result<()>)> {
         // A work queue drops its oldest message at little cost. For any other, it may rewrite the whole file.
         if commands.iter().all(|command| command.text == ACK) {
             commands.sort_unstable_by_key(|command| command.token.sequence());
@@ -328,7 +328,7 @@ impl Settler<'_> {
         self.session.send_without_replies(others.iter().map(|other| &other.token.frame.reply), ACK);
         let reply = self.session.send("settle", last.frame.reply.clone(), b"", ACK);
         // After any other outcome, the caller repeats each ack, and so learns its result.
-        matches!(within(&SystemClock, LAST_PATIENCE, reply.get()).await, Some(Ok(_)))
+        matches!(within(&SystemClock, MAX_CONFIRM_WAIT, reply.get()).await, Some(Ok(_)))
     }
 
     /// Sends commands until each has a result, or the time is up.
@@ -337,45 +337,45 @@ impl Settler<'_> {
     /// its consumer, as after a reset. Only reading the consumer distinguishes these cases from a slow reply.
     async fn confirm(&self, commands: &[Command<'_>]) -> Vec<Option<Result<()>>> {
         let (mut results, mut replies) = (vec![None; commands.len()], FuturesUnordered::new());
-        let (mut is_due, mut patience) = (vec![true; commands.len()], FIRST_PATIENCE);
-        let end = after(SystemClock.now(), LIMIT);
+        let (mut is_due, mut wait) = (vec![true; commands.len()], MIN_CONFIRM_WAIT);
+        let end = after(SystemClock.now(), SETTLE_TIMEOUT);
         while results.iter().any(Option::is_none) && SystemClock.now() < end {
-            for (place, command) in commands.iter().enumerate() {
-                if is_due[place] && results[place].is_none() {
+            for (position, command) in commands.iter().enumerate() {
+                if is_due[position] && results[position].is_none() {
                     let reply = self.session.send(
                         "settle",
                         command.token.frame.reply.clone(),
                         b"",
                         command.text.clone(),
                     );
-                    replies.push(reply.get().map(move |reply| (place, reply.map(drop))));
-                    is_due[place] = command.is_idempotent();
+                    replies.push(reply.get().map(move |reply| (position, reply.map(drop))));
+                    is_due[position] = command.is_idempotent();
                 }
             }
             let mut open = results.iter().filter(|result| result.is_none()).count();
             let collect = async {
                 while open > 0 {
-                    let Some((place, result)) = replies.next().await else { return pending().await };
+                    let Some((position, result)) = replies.next().await else { return pending().await };
                     if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-                        is_due[place] = true;
-                    } else if results[place].is_none() {
-                        (results[place], open) = (Some(result), open - 1);
+                        is_due[position] = true;
+                    } else if results[position].is_none() {
+                        (results[position], open) = (Some(result), open - 1);
                     }
                 }
             };
-            let inquire = async {
-                SystemClock.sleep(patience).await;
+            let check_consumer = async {
+                SystemClock.sleep(wait).await;
                 Box::pin(self.find_forgotten(commands)).await
             };
             let forgotten = tokio::select! {
                 biased;
                 () = collect => break,
-                forgotten = inquire => forgotten,
+                forgotten = check_consumer => forgotten,
             };
-            for place in forgotten {
-                results[place].get_or_insert_with(|| Err(stale()));
+            for position in forgotten {
+                results[position].get_or_insert_with(|| Err(stale()));
             }
-            patience = LAST_PATIENCE.min(patience * 2);
+            wait = MAX_CONFIRM_WAIT.min(wait * 2);
         }
         results
     }
@@ -384,11 +384,11 @@ impl Settler<'_> {
     async fn find_forgotten(&self, commands: &[Command<'_>]) -> Vec<usize> {
         let mut forgotten = Vec::new();
         for puller in self.receiver.pullers() {
-            let is_ours = |place: &usize| Arc::ptr_eq(&commands[*place].token.batch.puller, puller);
+            let is_ours = |position: &usize| Arc::ptr_eq(&commands[*position].token.batch.puller, puller);
             let ours: Vec<_> = (0..commands.len()).filter(is_ours).collect();
             // After an error, the commands are repeated, and fail by themselves if it lasts.
             if !ours.is_empty()
-                && let Ok(found) = puller.durable.read_briefly(self.session, "settle").await
+                && let Ok(found) = puller.durable.read_with_timeout(self.session, "settle").await
             {
                 let last = found.map_or(0, |found| match (found.num_ack_pending, found.num_pending) {
                     // After a reset, the server can still report its earlier position as delivered.
@@ -396,7 +396,7 @@ impl Settler<'_> {
                     _ => found.delivered.stream_seq,
                 });
                 let is_unknown = |token: &Delivered| last < token.sequence() || token.is_forgotten();
-                forgotten.extend(ours.into_iter().filter(|place| is_unknown(commands[*place].token)));
+                forgotten.extend(ours.into_iter().filter(|position| is_unknown(commands[*position].token)));
             }
         }
         forgotten

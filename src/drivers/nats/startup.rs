@@ -12,10 +12,10 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::connecting::endpoint::{Endpoint, STARTUP_LIMIT};
 use crate::error::{Chain, Escaped, Result};
 
-const PAUSE: Duration = Duration::from_millis(250);
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The time between two warnings.
-const REMINDER: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Startup {
     /// The end of `startup_timeout_ms`. `None` stands for no limit.
@@ -26,8 +26,9 @@ pub(super) struct Startup {
 
 impl Startup {
     pub(super) fn begin(endpoint: &Endpoint) -> Self {
-        let limit = Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|limit| !limit.is_zero());
-        Self { end: limit.map(|limit| after(SystemClock.now(), limit)), served_at: OnceLock::new() }
+        let timeout =
+            Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|timeout| !timeout.is_zero());
+        Self { end: timeout.map(|timeout| after(SystemClock.now(), timeout)), served_at: OnceLock::new() }
     }
 
     /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own time limit applies.
@@ -44,13 +45,13 @@ impl Startup {
                 result => return result.inspect(|_| _ = self.served_at.set(SystemClock.now())),
             };
             if next_warning <= SystemClock.now() {
-                next_warning = after(SystemClock.now(), REMINDER);
+                next_warning = after(SystemClock.now(), WARNING_INTERVAL);
                 tracing::warn!(
                     target: LOG, error = %Escaped(Chain(&error)),
                     "JetStream is not ready; retrying"
                 );
             }
-            SystemClock.sleep(PAUSE).await;
+            SystemClock.sleep(STARTUP_RETRY_DELAY).await;
         }
     }
 

@@ -9,9 +9,9 @@ use crate::error::{ErrorKind, Result};
 
 /// The subjects of the streams that were asked for so far.
 #[derive(Default)]
-pub(super) struct Subjects(Mutex<HashMap<String, Vec<String>>>);
+pub(super) struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
 
-impl Subjects {
+impl SubjectCache {
     fn known(&self) -> MutexGuard<'_, HashMap<String, Vec<String>>> {
         self.0.lock()
     }

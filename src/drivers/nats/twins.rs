@@ -9,12 +9,12 @@ use bytes::Bytes;
 
 use super::LOG;
 use super::api::Api;
-use super::names::{CLAIMANT, DEFAULT_GROUP};
+use super::names::{CLAIM_CONSUMER, DEFAULT_GROUP};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time for which a probe waits for the reply from another domain.
-const PATIENCE: Duration = Duration::from_millis(400);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A sequence that no stream reaches.
 const NO_SEQUENCE: u64 = 1 << 60;
@@ -23,30 +23,31 @@ const NO_SEQUENCE: u64 = 1 << 60;
 pub(super) async fn check_existing(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     // While a leader changes, both the old and the new one can reply.
     for _ in 0..2 {
-        if !is_answered(api, stream, consumer, 2).await {
+        if !has_responders(api, stream, consumer, 2).await {
             return Ok(());
         }
     }
-    Err(refusal(api, stream, consumer))
+    Err(collision_error(api, stream, consumer))
 }
 
 /// Returns an error if another domain has a queue or a claim with the name of a stream that is about to be created.
 pub(super) async fn check_new(api: Api<'_>, stream: &str) -> Result<()> {
-    tokio::try_join!(check_absent(api, stream, DEFAULT_GROUP), check_absent(api, stream, CLAIMANT)).map(drop)
+    tokio::try_join!(check_absent(api, stream, DEFAULT_GROUP), check_absent(api, stream, CLAIM_CONSUMER))
+        .map(drop)
 }
 
 async fn check_absent(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     for _ in 0..2 {
-        if !is_answered(api, stream, consumer, 1).await {
+        if !has_responders(api, stream, consumer, 1).await {
             return Ok(());
         }
         // The reply can be from this domain: from a consumer that is being deleted, or that another process creates.
-        SystemClock.sleep(PATIENCE).await;
+        SystemClock.sleep(PROBE_TIMEOUT).await;
         if api.consumer(stream, consumer).await?.is_some() {
             return Ok(());
         }
     }
-    Err(refusal(api, stream, consumer))
+    Err(collision_error(api, stream, consumer))
 }
 
 /// Returns the subject for acks of a message that does not exist.
@@ -55,10 +56,10 @@ pub(super) fn probe(stream: &str, consumer: &str) -> Bytes {
 }
 
 /// Renews the lease of a message that does not exist, and returns true if `count` consumers confirm that.
-async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -> bool {
+async fn has_responders(api: Api<'_>, stream: &str, consumer: &str, count: usize) -> bool {
     let mut replies = api.session.send_for_many(api.operation, probe(stream, consumer), "+WPI", count);
     for _ in 0..count {
-        match replies.next(PATIENCE).await {
+        match replies.next(PROBE_TIMEOUT).await {
             Ok(_) => {}
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Timeout) => return false,
             // A user who only creates queues may not send acks. Each source checks again.
@@ -72,7 +73,7 @@ async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -
     true
 }
 
-fn refusal(api: Api<'_>, stream: &str, consumer: &str) -> Error {
+fn collision_error(api: Api<'_>, stream: &str, consumer: &str) -> Error {
     let text = format!(
         "another JetStream domain also has stream \"{stream}\" with consumer \"{consumer}\", so acks would delete \
          messages in both streams; choose another queue name, or set `domain` in the URL to use the other \

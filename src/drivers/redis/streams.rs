@@ -41,7 +41,7 @@ use std::time::Duration;
 
 #[cfg(feature = "json")]
 pub(crate) use self::fields::{export, import};
-use super::client::options::{DEFAULT_LEASE, Forms, Options};
+use super::client::options::{DEFAULT_LEASE, Options, UrlHints};
 use crate::broker::Broker;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
@@ -52,7 +52,7 @@ use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::redis";
 
-const FORMS: Forms = Forms {
+const URL_HINTS: UrlHints = UrlHints {
     plain: "write a URL such as `redis://user:password@host:6379/0`",
     sentinel: "write a URL such as `redis+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "rediss",
@@ -60,7 +60,7 @@ const FORMS: Forms = Forms {
 };
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    backend::connect(Options::new(endpoint, Trust::FileAndSystem, FORMS)?).await
+    backend::connect(Options::new(endpoint, Trust::FileAndSystem, URL_HINTS)?).await
 }
 
 /// The options of a connection to Redis.
@@ -122,7 +122,9 @@ impl Redis {
             let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) })?;
             endpoint.lease = self.lease.or(endpoint.lease);
             let compression = endpoint.compression;
-            Ok(backend::connect(Options::new(endpoint, trust, FORMS)?).await?.with_compression(compression))
+            Ok(backend::connect(Options::new(endpoint, trust, URL_HINTS)?)
+                .await?
+                .with_compression(compression))
         })
     }
 }

@@ -21,7 +21,7 @@ use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::listener::Listener;
 use crate::drivers::redis::client::options as server;
-use crate::drivers::redis::client::sender::{Addition, Sender};
+use crate::drivers::redis::client::sender::{PublishCommand, Sender};
 use crate::drivers::redis::client::servers::Servers;
 use crate::drivers::redis::client::startup::{Locks, Profile};
 use crate::drivers::shared::connecting::dialer::log_events;
@@ -136,8 +136,8 @@ impl Backend for BullBackend {
                 if publisher::is_urgent(&message) { &scripts::PUBLISH_URGENT } else { &scripts::PUBLISH };
             let mut command = queue.script(script);
             publisher::write(&mut command, &message, delay.unwrap_or_default())?;
-            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-            self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+            let publish = PublishCommand { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send(&queue.connection, publish).await.map_err(|error| queue.explain(error))
         })
     }
 
@@ -159,8 +159,8 @@ impl Backend for BullBackend {
             let mut command = queue.script(&scripts::PUBLISH_ONCE);
             publisher::write_once(&mut command, &message, once)?;
             // A repeated call would report the job as a duplicate of itself.
-            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-            self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+            let publish = PublishCommand { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send_once(&queue.connection, publish).await.map_err(|error| queue.explain(error))
         })
     }
 
@@ -172,7 +172,7 @@ impl Backend for BullBackend {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             match message.metadata::<Job>() {
-                Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
+                Some(job) if is_dead_letter_queue(name) => failed::skip(job).await,
                 Some(job) => failed::redrive(job, &message).await,
                 None => self.publish(Publish { queue: name, message, delay: None }).await,
             }

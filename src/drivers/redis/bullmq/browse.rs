@@ -49,7 +49,7 @@ pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result
     if queue.part == Part::All {
         let mut list = queue.script(if is_in_flight { &scripts::ACTIVE } else { &scripts::LIST });
         list.arg(visitor.left().clamp(1, u32::MAX as usize)).arg(is_delayed);
-        return read(queue, &queue.ask::<Vec<Listed>>("browse", &list).await?, &mut visitor).await;
+        return read(queue, &queue.run_or_missing::<Vec<Listed>>("browse", &list).await?, &mut visitor).await;
     }
     if is_delayed || is_in_flight {
         return Ok(());
@@ -73,7 +73,7 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
         let jobs: Vec<(Stored, Failure)> = queue.run("browse", &browse).await?;
         for ((job, failure), (_, due)) in jobs.into_iter().zip(page) {
             if queue.part == Part::Failed {
-                visitor.visit(job.into_letter(&failure, queue, "".into()).0);
+                visitor.visit(job.into_dead_letter(&failure, queue, "".into()).0);
             } else if job.exists() && visitor.part() == backend::Part::InFlight {
                 let since = due.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
                 visitor.visit_at(job.into_message(queue, "".into()).0, StorageKey::InFlight(since));
@@ -115,7 +115,7 @@ pub(super) async fn change(queue: &Queue, change: Change, keys: &[StorageKey]) -
         let mut script = queue.script(&scripts::CHANGE);
         script.arg(change == Change::RunNow);
         page.iter().filter_map(StorageKey::text).for_each(|key| _ = script.arg(key));
-        changed += queue.ask::<u64>("change messages", &script).await?;
+        changed += queue.run_or_missing::<u64>("change messages", &script).await?;
     }
     Ok(changed)
 }

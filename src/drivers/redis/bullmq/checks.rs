@@ -4,7 +4,7 @@ use bytes::Bytes;
 use redis::cmd;
 
 use super::queue::{Part, Queue};
-use super::schedule::Calendar;
+use super::schedule::CronSchedule;
 use super::schedulers::{OLD_FORMAT, cannot_continue, unsupported};
 use super::scripts;
 use crate::codec::queue::missing;
@@ -48,8 +48,8 @@ pub(super) async fn check(
             ),
         );
     }
-    let looked = risks.check(operation, &queue.connection, &queue.meta, &mut findings).await;
-    looked.map_err(|error| queue.explain(error))?;
+    let checked = risks.check(operation, &queue.connection, &queue.meta, &mut findings).await;
+    checked.map_err(|error| queue.explain(error))?;
     Ok(findings)
 }
 
@@ -92,7 +92,7 @@ async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result
             // Only a scheduler counts its runs.
             _ if runs.is_none() && id.split(':').count() >= 5 => OLD_FORMAT.into(),
             (_, Some(_)) => return None,
-            (Some(pattern), None) => Calendar::read(&pattern, zone.as_deref()).err()?,
+            (Some(pattern), None) => CronSchedule::read(&pattern, zone.as_deref()).err()?,
             (None, None) => OLD_FORMAT.into(),
         };
         Some((id, problem))

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use redis::cmd;
 use uuid::Uuid;
 
-use super::idle::Outlook;
-use super::job::{Job, Waiting};
+use super::idle::Forecast;
+use super::job::{Job, PendingRetry};
 use super::message::Stored;
 use super::queue::Queue;
 use super::{BATCH, LOG, checks, schedulers, scripts, settlement};
@@ -28,7 +28,7 @@ use crate::message::Message;
 use crate::source::{Destination, Nack, Settlement};
 
 /// The delay of a scheduled run whose successor cannot be planned.
-const UNPLANNED_DELAY: Duration = Duration::from_secs(10);
+const SCHEDULER_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The reply of `take.lua`.
 type Taken = (Vec<Stored>, Vec<(Bytes, i64)>, Option<u64>, Option<String>, bool);
@@ -42,7 +42,7 @@ pub(super) struct BullDriver {
     is_limited: AtomicBool,
     /// True once the warning about a custom backoff has been logged.
     has_reported_strategy: AtomicBool,
-    outlook: Mutex<Outlook>,
+    forecast: Mutex<Forecast>,
     /// The connection that has the name of a worker.
     named: Mutex<Weak<Link>>,
 }
@@ -61,13 +61,13 @@ impl BullDriver {
             keep_completed,
             is_limited: AtomicBool::new(false),
             has_reported_strategy: AtomicBool::new(false),
-            outlook: Mutex::default(),
+            forecast: Mutex::default(),
             named: Mutex::default(),
         }
     }
 
     /// Names each new connection, because `getWorkers` and dashboards find workers in the list of clients.
-    async fn introduce(&self) -> Result<()> {
+    async fn set_client_name(&self) -> Result<()> {
         let Queue { connection, meta, .. } = &*self.queue;
         let link = connection.link(meta).await.map_err(|error| self.queue.explain(error))?;
         if self.named.lock().as_ptr() != Arc::as_ptr(&link) {
@@ -79,23 +79,26 @@ impl BullDriver {
     }
 
     /// Plans the successors of scheduled runs before any handler can end them. Returns the errors by the ids of the jobs.
-    async fn plan(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Error> {
-        let plans = runs.iter().filter_map(|(id, due)| {
-            let job = jobs.iter().find(|job| job.id == id)?;
-            Some(async move { Some((id.clone(), schedulers::plan(&self.queue, job, *due).await.err()?)) })
-        });
-        join_all(plans).await.into_iter().flatten().collect()
+    async fn add_next_runs(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Error> {
+        let additions =
+            runs.iter().filter_map(|(id, due)| {
+                let job = jobs.iter().find(|job| job.id == id)?;
+                Some(async move {
+                    Some((id.clone(), schedulers::add_next_run(&self.queue, job, *due).await.err()?))
+                })
+            });
+        join_all(additions).await.into_iter().flatten().collect()
     }
 
     /// Delays a run without a successor. Handling it would end its schedule.
-    async fn put_off(&self, message: Message, job: Job, error: &Error) {
+    async fn postpone(&self, message: Message, job: Job, error: &Error) {
         let id = job.id().to_owned();
         tracing::error!(
             target: LOG, id, error = %Escaped(Chain(error)),
             "a scheduled job is postponed, because windlass failed to create the job for the following run; \
              retrying in 10 s"
         );
-        let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
+        let settled = self.settle(&[(job, Action::Retry { message, delay: SCHEDULER_RETRY_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
             tracing::debug!(target: LOG, id, error = %Escaped(Chain(&error)), "the run returns when its lock ends");
         }
@@ -142,19 +145,19 @@ impl Driver for BullDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {
-        self.introduce().await?;
+        self.set_client_name().await?;
         let (queue, token) = (&self.queue, Arc::<str>::from(Uuid::new_v4().to_string()));
         let mut take = queue.script(&scripts::TAKE);
         take.arg(max.min(BATCH)).arg(bytes.max(1)).arg(milliseconds(queue.lease)).arg(&*token);
-        let (jobs, runs, time, event, is_paused): Taken = queue.ask("receive", &take).await?;
+        let (jobs, runs, time, event, is_paused): Taken = queue.run_or_missing("receive", &take).await?;
         let (time, lost_connections) = (time.map(Duration::from_millis), queue.connection.lost_connections());
-        *self.outlook.lock() = Outlook { time, event, is_paused, lost_connections };
+        *self.forecast.lock() = Forecast { time, event, is_paused, lost_connections };
 
-        let (unplanned, mut deliveries, mut waiting) =
-            (self.plan(&jobs, &runs).await, Vec::new(), Vec::new());
+        let (scheduler_errors, mut deliveries, mut waiting) =
+            (self.add_next_runs(&jobs, &runs).await, Vec::new(), Vec::new());
         for (message, job) in jobs.into_iter().map(|job| job.into_message(queue, Arc::clone(&token))) {
-            match unplanned.get(&job.0.id) {
-                Some(error) => waiting.push(self.put_off(message, job, error)),
+            match scheduler_errors.get(&job.0.id) {
+                Some(error) => waiting.push(self.postpone(message, job, error)),
                 None => deliveries.push((message, job)),
             }
         }
@@ -178,7 +181,7 @@ impl Driver for BullDriver {
     fn note_mark(&self, job: &Job, marked: &Message) {
         // BullMQ counts the returns of a dropped job by itself.
         if let Some(due) = marked.retry_at() {
-            job.notes().waiting = Some(Waiting { attempts: marked.attempt() - 1, due });
+            job.notes().pending_retry = Some(PendingRetry { attempts: marked.attempt() - 1, due });
         }
     }
 
@@ -187,8 +190,8 @@ impl Driver for BullDriver {
     }
 
     async fn wait(&self) {
-        let outlook = take(&mut *self.outlook.lock());
-        outlook.wait(&self.queue, &self.listener).await;
+        let forecast = take(&mut *self.forecast.lock());
+        forecast.wait(&self.queue, &self.listener).await;
     }
 
     async fn close(&self) -> Result<()> {

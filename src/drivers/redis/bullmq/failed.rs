@@ -31,12 +31,12 @@ pub(super) struct FailedDriver {
     risks: RiskWatch,
     /// The name of the dead-letter queue.
     name: String,
-    walk: Mutex<Walk>,
+    cursor: Mutex<Cursor>,
 }
 
 /// The place of a source in the set.
 #[derive(Default)]
-struct Walk {
+struct Cursor {
     /// The ids to try next.
     ahead: VecDeque<Bytes>,
     /// The highest score that was added to `ahead`. `None` at the start of a round.
@@ -68,7 +68,7 @@ impl<'a> Step<'a> {
     }
 }
 
-async fn carry_out(queue: &Queue, operation: &'static str, steps: &[Step<'_>]) -> Result<Vec<Result<()>>> {
+async fn run_steps(queue: &Queue, operation: &'static str, steps: &[Step<'_>]) -> Result<Vec<Result<()>>> {
     let mut script = queue.script(&scripts::SETTLE_FAILED);
     script.arg(milliseconds(queue.lease));
     for Step { job, action, attempt, delay } in steps {
@@ -98,13 +98,13 @@ pub(super) async fn redrive(job: &Job, message: &Message) -> Result<()> {
 }
 
 /// Leaves a received dead letter for the next round.
-pub(super) async fn pass_over(job: &Job) -> Result<()> {
+pub(super) async fn skip(job: &Job) -> Result<()> {
     republish(Step::new(job, "release")).await
 }
 
 /// Ends the reservation, so the ack that follows finds nothing to delete.
 async fn republish(step: Step<'_>) -> Result<()> {
-    carry_out(&step.job.0.queue, "redrive", slice::from_ref(&step))
+    run_steps(&step.job.0.queue, "redrive", slice::from_ref(&step))
         .await?
         .into_iter()
         .collect::<Result<()>>()?;
@@ -114,29 +114,29 @@ async fn republish(step: Step<'_>) -> Result<()> {
 
 impl FailedDriver {
     pub(super) fn new(queue: Arc<Queue>, listener: Listener, name: &str, risks: RiskWatch) -> Self {
-        Self { queue, listener, risks, name: name.to_owned(), walk: Mutex::default() }
+        Self { queue, listener, risks, name: name.to_owned(), cursor: Mutex::default() }
     }
 
-    fn walk(&self) -> MutexGuard<'_, Walk> {
-        self.walk.lock()
+    fn cursor(&self) -> MutexGuard<'_, Cursor> {
+        self.cursor.lock()
     }
 
     /// Takes up to `max` ids. Returns none at the end of a round.
     async fn next_ids(&self, max: usize) -> Result<Vec<Bytes>> {
-        if self.walk().ahead.is_empty() {
-            let score = self.walk().score.clone();
+        if self.cursor().ahead.is_empty() {
+            let score = self.cursor().score.clone();
             let (ids, score) = self.queue.failed_after("receive", score).await?;
-            let mut walk = self.walk();
-            walk.ahead.extend(ids);
-            walk.score = score;
+            let mut cursor = self.cursor();
+            cursor.ahead.extend(ids);
+            cursor.score = score;
         }
-        let ahead = &mut self.walk().ahead;
+        let ahead = &mut self.cursor().ahead;
         Ok(ahead.drain(..max.min(ahead.len())).collect())
     }
 
-    fn put_back<'a>(&self, ids: impl DoubleEndedIterator<Item = &'a Bytes>) {
-        let mut walk = self.walk();
-        ids.rev().for_each(|id| walk.ahead.push_front(id.clone()));
+    fn push_front<'a>(&self, ids: impl DoubleEndedIterator<Item = &'a Bytes>) {
+        let mut cursor = self.cursor();
+        ids.rev().for_each(|id| cursor.ahead.push_front(id.clone()));
     }
 }
 
@@ -166,14 +166,14 @@ impl Driver for FailedDriver {
             if ids.is_empty() {
                 return Ok(Vec::new());
             }
-            let mut hold = queue.script(&scripts::HOLD);
-            hold.arg(bytes).arg(milliseconds(queue.lease)).arg(&*token);
-            ids.iter().for_each(|id| _ = hold.arg(&id[..]));
-            let (jobs, seen): (Vec<(Stored, Failure)>, usize) = queue.run("receive", &hold).await?;
-            self.put_back(ids.iter().skip(seen));
+            let mut reserve = queue.script(&scripts::RESERVE_FAILED);
+            reserve.arg(bytes).arg(milliseconds(queue.lease)).arg(&*token);
+            ids.iter().for_each(|id| _ = reserve.arg(&id[..]));
+            let (jobs, seen): (Vec<(Stored, Failure)>, usize) = queue.run("receive", &reserve).await?;
+            self.push_front(ids.iter().skip(seen));
             if !jobs.is_empty() {
                 let letter =
-                    |(job, failure): (Stored, _)| job.into_letter(&failure, queue, Arc::clone(&token));
+                    |(job, failure): (Stored, _)| job.into_dead_letter(&failure, queue, Arc::clone(&token));
                 return Ok(jobs.into_iter().map(letter).collect());
             }
         }
@@ -183,11 +183,11 @@ impl Driver for FailedDriver {
         let mut results = Vec::with_capacity(batch.len());
         for part in batch.chunks(BATCH) {
             results.extend(
-                carry_out(&self.queue, "settle", &part.iter().map(Step::of).collect::<Vec<_>>()).await?,
+                run_steps(&self.queue, "settle", &part.iter().map(Step::of).collect::<Vec<_>>()).await?,
             );
         }
         let requeued = batch.iter().filter(|(_, action)| matches!(action, Action::Requeue));
-        self.put_back(requeued.map(|(job, _)| &job.0.id));
+        self.push_front(requeued.map(|(job, _)| &job.0.id));
         Ok(results)
     }
 

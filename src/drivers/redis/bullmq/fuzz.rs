@@ -49,7 +49,7 @@ fn check(input: &[u8]) -> Option<()> {
     let stored = || must("read the job", Stored::from_redis_value(reply(0)));
     let (queue, failure) = (must("create a queue", queue()), Failure::from_redis_value(reply(STORED)).ok()?);
     let (message, job) = stored().into_message(&queue, "token".into());
-    assert_eq!(stored().into_letter(&failure, &queue, "token".into()).0.body(), message.body());
+    assert_eq!(stored().into_dead_letter(&failure, &queue, "token".into()).0.body(), message.body());
     job.0.stack.with(&"failed".into());
     job.0.rule.and_then(|rule| retries::next_delay(rule, message.attempt(), message.id()));
     // A pattern would read the time zones of the system.

@@ -14,7 +14,7 @@ use redis::{Value, cmd};
 use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::redis::client::listener::{BLOCK, Listener, SAFETY_INTERVAL};
+use crate::drivers::redis::client::listener::{BLOCK_TIME, FALLBACK_POLL_INTERVAL, Listener};
 use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time between two fetches while listening fails.
@@ -25,7 +25,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of a queue at an empty fetch.
 #[derive(Clone, Default)]
-pub(super) struct Outlook {
+pub(super) struct Forecast {
     /// The time until a delay, a lock or a rate limit ends.
     pub(super) time: Option<Duration>,
     /// The id of the latest event. `None` during a rate limit, which no event ends, and if the fetch has found jobs.
@@ -35,12 +35,12 @@ pub(super) struct Outlook {
     pub(super) lost_connections: u64,
 }
 
-impl Outlook {
+impl Forecast {
     /// Waits until a fetch may find a job. Cancel safe.
     pub(super) async fn wait(self, queue: &Queue, listener: &Listener) {
         let Some(event) = self.event.clone() else {
             // No event announces that a rate limit was raised or removed.
-            return SystemClock.sleep(self.time.unwrap_or_default().min(BLOCK)).await;
+            return SystemClock.sleep(self.time.unwrap_or_default().min(BLOCK_TIME)).await;
         };
         let (keys, ids) = ([queue.key("events")], [event]);
         let has_changed = || async {
@@ -53,7 +53,7 @@ impl Outlook {
             }
         };
         tokio::select! {
-            () = SystemClock.sleep(self.time.unwrap_or(SAFETY_INTERVAL)) => {}
+            () = SystemClock.sleep(self.time.unwrap_or(FALLBACK_POLL_INTERVAL)) => {}
             () = listen => {}
         }
     }

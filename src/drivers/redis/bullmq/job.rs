@@ -10,7 +10,7 @@ use redis::cmd;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::failure::Stack;
+use super::failure::StackTrace;
 use super::queue::Queue;
 use super::{scripts, unicode};
 use crate::clock::backoff::RetryRule;
@@ -45,10 +45,10 @@ pub fn job_name(message: &Message) -> &str {
 /// }
 /// ```
 #[derive(Clone)]
-pub struct Job(pub(super) Arc<Lease>);
+pub struct Job(pub(super) Arc<Delivery>);
 
 /// One delivery of a job.
-pub(super) struct Lease {
+pub(super) struct Delivery {
     pub(super) queue: Arc<Queue>,
     /// The id, unchanged even if it is not UTF-8.
     pub(super) id: Bytes,
@@ -63,7 +63,7 @@ pub(super) struct Lease {
     pub(super) rule: Option<RetryRule>,
     /// The name of a custom backoff.
     pub(super) strategy: Option<String>,
-    pub(super) stack: Stack,
+    pub(super) stack: StackTrace,
     pub(super) notes: Mutex<Notes>,
 }
 
@@ -78,12 +78,12 @@ pub(super) struct Notes {
     pub(super) dead_letter: Option<(u32, Cause)>,
     /// True if a failed job was republished, so that its ack must do nothing.
     pub(super) is_settled: bool,
-    pub(super) waiting: Option<Waiting>,
+    pub(super) pending_retry: Option<PendingRetry>,
 }
 
 /// A retry that waits in the consumer, while its job stays active.
 #[derive(Clone, Copy)]
-pub(super) struct Waiting {
+pub(super) struct PendingRetry {
     /// The new value of `attemptsMade`.
     pub(super) attempts: u32,
     /// The end of the delay, in milliseconds since the Unix epoch.
@@ -160,10 +160,10 @@ impl Job {
         text: &'a str,
     ) -> Precompiled<'a, Result<()>> {
         Box::pin(async move {
-            let Lease { queue, id, token, .. } = &*self.0;
-            let mut note = queue.script(&scripts::NOTE);
-            note.arg(kind).arg(&id[..]).arg(&**token).arg(text);
-            queue.outcome(operation, &queue.run::<String>(operation, &note).await?)
+            let Delivery { queue, id, token, .. } = &*self.0;
+            let mut script = queue.script(&scripts::REPORT);
+            script.arg(kind).arg(&id[..]).arg(&**token).arg(text);
+            queue.outcome(operation, &queue.run::<String>(operation, &script).await?)
         })
     }
 

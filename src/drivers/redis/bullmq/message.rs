@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use redis::{FromRedisValue, ParsingError};
 use serde_json::Value;
 
-use super::failure::Stack;
-use super::job::{Job, Lease, NAME};
+use super::failure::StackTrace;
+use super::job::{Delivery, Job, NAME};
 use super::queue::Queue;
 use super::retries::{custom_strategy, number, rule};
 use super::unicode;
@@ -34,7 +34,7 @@ pub(super) struct Stored {
     stalls: u32,
     pub(super) scheduler: Field,
     /// The reason for which the job must fail without a call of its handler.
-    doom: Field,
+    deferred_failure: Field,
     stack: Field,
     message_id: Field,
     properties: Field,
@@ -84,7 +84,7 @@ impl FromRedisValue for Stored {
             starts: parse(&starts).unwrap_or(0),
             stalls: parse(&stalls).unwrap_or(0),
             scheduler: next(),
-            doom: next(),
+            deferred_failure: next(),
             stack: next(),
             message_id: next(),
             properties: next(),
@@ -123,21 +123,21 @@ impl Stored {
     /// Returns the job as a message of its queue. `token` is the value of its lock.
     pub(super) fn into_message(self, queue: &Arc<Queue>, token: Arc<str>) -> (Message, Job) {
         let job = self.job(queue, token);
-        let message = self.bare().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
+        let message = self.base_message().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
         let message = message.with_returns(self.starts.saturating_sub(self.attempts_made));
         let delay = self.options["delay"].as_u64().unwrap_or(0);
         let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);
         let message = self.retry_at.into_iter().fold(message, Message::with_retry_at);
-        let mut message = self.complete(message, &job).with_retry_rule(job.0.rule);
-        if let Some(reason) = &self.doom {
-            message = doom(&message, Cause::new("failed").with_detail(text(reason)), queue);
+        let mut message = self.with_job(message, &job).with_retry_rule(job.0.rule);
+        if let Some(reason) = &self.deferred_failure {
+            message = mark_dead_letter(&message, Cause::new("failed").with_detail(text(reason)), queue);
         }
         (message, job)
     }
 
     /// Returns a failed job as a dead letter.
-    pub(super) fn into_letter(
+    pub(super) fn into_dead_letter(
         self,
         failure: &Failure,
         queue: &Arc<Queue>,
@@ -158,13 +158,14 @@ impl Stored {
         };
         let (job, properties) = (self.job(queue, token), self.properties.as_deref().map(text));
         // The record replaces the one for invalid properties.
-        let message = self.complete(json::received(self.bare(), properties.as_deref(), &queue.name), &job);
+        let message =
+            self.with_job(json::received(self.base_message(), properties.as_deref(), &queue.name), &job);
         (letter.write_to(&message).with_attempt(failure.attempt), job)
     }
 
     fn job(&self, queue: &Arc<Queue>, token: Arc<str>) -> Job {
         let limit = number(&self.options["stackTraceLimit"]).map(|limit| limit as usize);
-        Job(Arc::new(Lease {
+        Job(Arc::new(Delivery {
             queue: Arc::clone(queue),
             id: self.id.clone(),
             text_id: text(&self.id),
@@ -173,13 +174,13 @@ impl Stored {
             options: self.options_text.clone(),
             rule: rule(&self.options),
             strategy: custom_strategy(&self.options["backoff"]).map(str::to_owned),
-            stack: Stack { stored: self.stack.clone(), limit },
+            stack: StackTrace { stored: self.stack.clone(), limit },
             notes: Mutex::default(),
         }))
     }
 
     /// Returns a message with only the id and the body.
-    fn bare(&self) -> Message {
+    fn base_message(&self) -> Message {
         // A program for Node can have replaced the data.
         let unwrapped = self.is_base64.then(|| json::read_value(parse_json(&self.data)));
         let body = match unwrapped {
@@ -193,7 +194,7 @@ impl Stored {
         }
     }
 
-    fn complete(&self, message: Message, job: &Job) -> Message {
+    fn with_job(&self, message: Message, job: &Job) -> Message {
         // The producer knows that its data is JSON, and a codec may ask for the type.
         let message =
             if self.message_id.is_none() { message.with_content_type("application/json") } else { message };
@@ -202,7 +203,7 @@ impl Stored {
 }
 
 /// Marks a message, so that the engine dead-letters it at once.
-fn doom(message: &Message, cause: Cause, queue: &Queue) -> Message {
+fn mark_dead_letter(message: &Message, cause: Cause, queue: &Queue) -> Message {
     let letter =
         DeadLetter { cause, attempts: message.attempt(), queue: queue.name.clone(), at: SystemClock.wall() };
     DeadLetter::mark_pending(letter.write_to(message))

@@ -1,12 +1,12 @@
 //! Reads the URL of BullMQ.
 
-use crate::drivers::redis::client::options::{self as server, Forms};
+use crate::drivers::redis::client::options::{self as server, UrlHints};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::network::tls::Trust;
 use crate::network::url::wrong_value;
 
-const FORMS: Forms = Forms {
+const URL_HINTS: UrlHints = UrlHints {
     plain: "write a URL such as `bullmq://user:password@host:6379/0`",
     sentinel: "write a URL such as `bullmq+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "bullmqs",
@@ -30,5 +30,5 @@ pub(super) fn read(mut endpoint: Endpoint) -> Result<(Options, server::Options)>
     }
     let keep_completed = url.take_as("keep_completed", "a number of jobs")?;
     url.scheme = url.scheme.replacen("bullmq", "redis", 1);
-    Ok((Options { prefix, keep_completed }, server::Options::new(endpoint, Trust::FileAndSystem, FORMS)?))
+    Ok((Options { prefix, keep_completed }, server::Options::new(endpoint, Trust::FileAndSystem, URL_HINTS)?))
 }

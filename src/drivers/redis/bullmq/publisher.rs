@@ -18,7 +18,7 @@ use crate::message::{HeaderValue, Message};
 use crate::source::json;
 
 /// The highest number that BullMQ accepts as a priority.
-const LAST_PRIORITY: u32 = (1 << 21) - 1;
+const MAX_PRIORITY: u32 = (1 << 21) - 1;
 
 /// The options that would make a copy a duplicate, put it out of order, or tie it to a flow or a scheduler.
 const NOT_INHERITED: [&str; 15] = [
@@ -56,7 +56,7 @@ fn inherited(message: &Message) -> Option<Map<String, Value>> {
         Some(Imported(options)) => options.clone(),
         None => unicode::parse(message.metadata::<Job>()?.0.options.as_ref()?).ok()?,
     };
-    let is_priority = |value: &Value| value.as_u64().is_some_and(|number| number <= LAST_PRIORITY.into());
+    let is_priority = |value: &Value| value.as_u64().is_some_and(|number| number <= MAX_PRIORITY.into());
     options.retain(|name, value| {
         !NOT_INHERITED.contains(&&**name) && (name != "priority" || is_priority(value))
     });
@@ -129,9 +129,9 @@ impl JobOptions {
     }
 
     fn to_json(&self, delay: Duration) -> Result<Value> {
-        if self.priority > LAST_PRIORITY {
+        if self.priority > MAX_PRIORITY {
             return Err(invalid(format!(
-                "priority {} is too large; use at most {LAST_PRIORITY}",
+                "priority {} is too large; use at most {MAX_PRIORITY}",
                 self.priority
             )));
         }

@@ -10,8 +10,8 @@ use super::scripts;
 use crate::broker::QueueStats;
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::drivers::redis::client::connection::Connection;
-use crate::drivers::redis::client::errors::{Reply, is_denial, is_worth_repeating, may_pass};
-use crate::drivers::redis::client::listener::SAFETY_INTERVAL;
+use crate::drivers::redis::client::errors::{Reply, is_denial, is_worth_repeating, may_be_transient};
+use crate::drivers::redis::client::listener::FALLBACK_POLL_INTERVAL;
 use crate::engine::SourceFacts;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::{Capabilities, Destination};
@@ -74,7 +74,11 @@ impl Queue {
     }
 
     /// Runs a script that returns nil if the queue does not exist.
-    pub(super) async fn ask<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
+    pub(super) async fn run_or_missing<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        command: &Cmd,
+    ) -> Result<T> {
         self.run::<Option<T>>(operation, command).await?.ok_or_else(|| missing(operation, &self.name))
     }
 
@@ -91,7 +95,7 @@ impl Queue {
             ),
             _ => error,
         };
-        let is_transient = may_pass(&error);
+        let is_transient = may_be_transient(&error);
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 
@@ -117,7 +121,7 @@ impl Queue {
     pub(super) fn facts(&self) -> SourceFacts {
         SourceFacts {
             is_worth_repeating,
-            poll_interval: SAFETY_INTERVAL,
+            poll_interval: FALLBACK_POLL_INTERVAL,
             needs_checks: true,
             lost_connections: self.connection.lost_connections(),
             ..SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.lease)))
@@ -135,7 +139,8 @@ impl Queue {
     }
 
     pub(super) async fn count(&self) -> Result<QueueStats> {
-        let (ready, delayed, active, failed) = self.ask("stats", &self.script(&scripts::COUNT)).await?;
+        let (ready, delayed, active, failed) =
+            self.run_or_missing("stats", &self.script(&scripts::COUNT)).await?;
         Ok(match self.part {
             Part::All => QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) },
             Part::Failed => QueueStats { ready: failed, ..QueueStats::default() },
@@ -148,7 +153,11 @@ impl Queue {
         operation: &'static str,
         score: Option<String>,
     ) -> Result<(Vec<Bytes>, Option<String>)> {
-        self.ask(operation, self.script(&scripts::FAILED_PAGE).arg(score.as_deref().unwrap_or("-inf"))).await
+        self.run_or_missing(
+            operation,
+            self.script(&scripts::FAILED_PAGE).arg(score.as_deref().unwrap_or("-inf")),
+        )
+        .await
     }
 
     /// Returns true if the queue exists, and the user may know that.

@@ -39,7 +39,7 @@ pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) ->
         }
         None => {
             let zone = if repeat["utc"] == true { Some("UTC") } else { repeat["tz"].as_str() };
-            let calendar = Calendar::read(repeat["pattern"].as_str().unwrap_or_default(), zone)?;
+            let calendar = CronSchedule::read(repeat["pattern"].as_str().unwrap_or_default(), zone)?;
             let start = now.max(last).max(time(&repeat["startDate"]).unwrap_or(0));
             calendar.first_after(start).filter(|due| end.is_none_or(|end| *due <= end))
         }
@@ -69,9 +69,9 @@ fn offset(options: &Value, last: i64) -> Option<i64> {
 }
 
 /// A cron pattern in a time zone.
-pub(super) struct Calendar(Cron, TimeZone);
+pub(super) struct CronSchedule(Cron, TimeZone);
 
-impl Calendar {
+impl CronSchedule {
     /// Without a zone, uses that of this process, as Node does.
     pub(super) fn read(pattern: &str, zone: Option<&str>) -> Result<Self, String> {
         if pattern.is_empty() {

@@ -16,7 +16,7 @@ const ADVICE: &str = "replace the scheduler using `upsertJobScheduler` and a cro
 pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a legacy format that BullMQ 6 has removed";
 
 /// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a worker for Node can do that.
-pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
+pub(super) async fn add_next_run(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
     let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
     let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
@@ -26,14 +26,15 @@ pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
     };
     match run {
         Ok(Some(run)) => {
-            let mut plan = queue.script(&scripts::PLAN);
-            plan.arg(&scheduler)
+            let mut script = queue.script(&scripts::ADD_NEXT_RUN);
+            script
+                .arg(&scheduler)
                 .arg(last)
                 .arg(run.due)
                 .arg(run.id)
                 .arg(run.options.to_string())
                 .arg(&job.id[..]);
-            queue.run("schedule", &plan).await
+            queue.run("schedule", &script).await
         }
         Ok(None) => Ok(()),
         Err(problem) => Err(unsupported("schedule", queue, &scheduler, &problem)),

@@ -23,11 +23,11 @@ scripts! {
     DELETE = "base" "queue" "urgent" "flow" "delete";
     EDIT = "base" "edit";
     FAILED_PAGE = "base" "failed_page";
-    HOLD = "base" "read" "hold";
+    RESERVE_FAILED = "base" "read" "hold";
     LIST = "base" "queue" "urgent" "list";
-    NOTE = "base" "queue" "note";
+    REPORT = "base" "queue" "note";
     OLDEST = "base" "queue" "urgent" "oldest";
-    PLAN = "base" "queue" "urgent" "plan";
+    ADD_NEXT_RUN = "base" "queue" "urgent" "plan";
     PROBE = "probe";
     // The server hashes the text of a script for each call, so plain jobs have a shorter one.
     PUBLISH = "base" "queue" "next_id" "publish";
@@ -42,5 +42,5 @@ scripts! {
 
 /// Returns the scripts that run for each job or batch.
 pub(super) fn frequent() -> [&'static str; 6] {
-    [&NOTE, &PUBLISH, &PUBLISH_ONCE, &PUBLISH_URGENT, &SETTLE, &TAKE]
+    [&REPORT, &PUBLISH, &PUBLISH_ONCE, &PUBLISH_URGENT, &SETTLE, &TAKE]
 }

@@ -7,8 +7,8 @@ use futures::future::try_join_all;
 use redis::Cmd;
 use serde_json::json;
 
-use super::failure::reason;
-use super::job::{Job, Lease, Waiting};
+use super::failure::failed_reason;
+use super::job::{Delivery, Job, PendingRetry};
 use super::queue::Queue;
 use super::retries::next_delay;
 use super::{BATCH, LOG, scripts};
@@ -73,16 +73,16 @@ impl Step {
 
     /// Adds the name and the fields of the action.
     fn write(&self, script: &mut Cmd, job: &Job) {
-        let Lease { attempt, stack, queue, .. } = &*job.0;
+        let Delivery { attempt, stack, queue, .. } = &*job.0;
         match self {
             Self::Complete => {
                 script.arg("complete").arg(attempt).arg(job.notes().result.as_deref().unwrap_or("null"))
             }
-            Self::Extend => write_waiting(script.arg("extend"), job),
-            Self::Requeue => write_waiting(script.arg("requeue"), job),
+            Self::Extend => write_pending_retry(script.arg("extend"), job),
+            Self::Requeue => write_pending_retry(script.arg("requeue"), job),
             Self::Retry { attempts, delay, cause } => {
                 let (reason, stack) =
-                    cause.as_ref().map(|cause| (reason(cause), stack.with(cause))).unwrap_or_default();
+                    cause.as_ref().map(|cause| (failed_reason(cause), stack.with(cause))).unwrap_or_default();
                 script
                     .arg("retry")
                     .arg(attempts)
@@ -96,16 +96,16 @@ impl Step {
                     record["kind"] = kind.into();
                 }
                 let record = record.to_string();
-                script.arg("fail").arg(attempts).arg(reason(cause)).arg(stack.with(cause)).arg(record);
+                script.arg("fail").arg(attempts).arg(failed_reason(cause)).arg(stack.with(cause)).arg(record);
                 script.arg(queue.removes_failed_jobs)
             }
         };
     }
 }
 
-fn write_waiting<'a>(script: &'a mut Cmd, job: &Job) -> &'a mut Cmd {
-    match job.notes().waiting {
-        Some(Waiting { attempts, due }) => script.arg(attempts).arg(due),
+fn write_pending_retry<'a>(script: &'a mut Cmd, job: &Job) -> &'a mut Cmd {
+    match job.notes().pending_retry {
+        Some(PendingRetry { attempts, due }) => script.arg(attempts).arg(due),
         None => script.arg("").arg(""),
     }
 }
@@ -128,11 +128,11 @@ async fn settle_part(
 ) -> Result<Vec<Result<()>>> {
     let steps: Vec<_> = part.iter().map(|(job, action)| (job, Step::of(job, action))).collect();
     let replies = run(queue, keep_completed, &steps).await?;
-    let (mut results, mut blocked, mut places) = (Vec::with_capacity(part.len()), Vec::new(), Vec::new());
+    let (mut results, mut blocked, mut indexes) = (Vec::with_capacity(part.len()), Vec::new(), Vec::new());
     for (((job, action), (_, step)), reply) in part.iter().zip(&steps).zip(&replies) {
         if let Some(step) = Step::for_blocked_parent(job, reply) {
             blocked.push((job, step));
-            places.push(results.len());
+            indexes.push(results.len());
             results.push(Ok(()));
         } else {
             let result = queue.outcome("settle", reply);
@@ -149,11 +149,11 @@ async fn settle_part(
     // The other jobs are settled, so an error concerns only these.
     match run(queue, keep_completed, &blocked).await {
         Ok(replies) => {
-            for ((at, (job, step)), reply) in places.into_iter().zip(&blocked).zip(replies) {
+            for ((at, (job, step)), reply) in indexes.into_iter().zip(&blocked).zip(replies) {
                 results[at] = queue.outcome("settle", &reply).inspect(|()| report_blocked(queue, job, step));
             }
         }
-        Err(error) => places.into_iter().for_each(|at| results[at] = Err(error.clone())),
+        Err(error) => indexes.into_iter().for_each(|at| results[at] = Err(error.clone())),
     }
     Ok(results)
 }

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::errors::Reply;
 use super::order::Turn;
 use super::servers::Servers;
-use super::session::{LIMIT, Request, Session};
+use super::session::{REPLY_TIMEOUT, Request, Session};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::connecting::dialer::Watch;
@@ -26,8 +26,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
 /// The limit for the redirections and repetitions of a command, and the pauses between them. They add up to about 3 s.
-const MAX_DETOURS: u32 = 20;
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
+const MAX_REDIRECTS: u32 = 20;
+const REDIRECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
 
 /// The shortest time between two changes of the server while a cluster is down.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(crate) struct Link {
     /// Cancelled when another server may have taken over, because a Sentinel names it, or because of `silence`.
     pub(super) replaced: CancellationToken,
     /// Cancelled when any link to this server of a cluster has timed out.
-    silence: CancellationToken,
+    timeout_token: CancellationToken,
     servers: Arc<Servers>,
     /// The shortest time in which a command was answered.
     round_trip: Mutex<Option<Duration>>,
@@ -51,8 +51,8 @@ impl Link {
         let session = servers.connect(host).await?;
         let watch = servers.dialer.connected(purpose, &session.host);
         let (ended, host, reporter) = (session.ended.clone(), session.host.clone(), watch.clone());
-        let silence = servers.silence(&host);
-        let replaced = silence.child_token();
+        let timeout_token = servers.timeout_token(&host);
+        let replaced = timeout_token.child_token();
         let (replacement, all) = (replaced.clone(), Arc::clone(&servers));
         let monitor = tokio::spawn(async move {
             if ended.run_until_cancelled(Box::pin(all.failover(&host))).await.is_none() {
@@ -65,7 +65,7 @@ impl Link {
             session,
             watch,
             replaced,
-            silence,
+            timeout_token,
             servers,
             round_trip: Mutex::default(),
             _monitor: AbortOnDropHandle::new(monitor),
@@ -74,16 +74,20 @@ impl Link {
 
     /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
     /// wait for their own time limits, one after the other, long after a replica has taken over.
-    fn leave_silent_server(&self) {
-        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.silence.is_cancelled() {
+    fn abandon_server(&self) {
+        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.timeout_token.is_cancelled() {
             self.servers.pass_over(&self.session.host);
-            self.silence.cancel();
+            self.timeout_token.cancel();
         }
     }
 
     pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let sent_at = SystemClock.now();
-        let reply = self.session.send(request).await.inspect_err(|error| self.note(error, request.limit))?;
+        let reply = self
+            .session
+            .send(request)
+            .await
+            .inspect_err(|error| self.close_if_broken(error, request.timeout))?;
         let took = SystemClock.now() - sent_at;
         let mut round_trip = self.round_trip.lock();
         *round_trip = Some(round_trip.map_or(took, |shortest| shortest.min(took)));
@@ -101,14 +105,17 @@ impl Link {
         operation: &'static str,
         commands: &redis::Pipeline,
     ) -> Result<T> {
-        self.session.send_all(operation, commands).await.inspect_err(|error| self.note(error, LIMIT))
+        self.session
+            .send_all(operation, commands)
+            .await
+            .inspect_err(|error| self.close_if_broken(error, REPLY_TIMEOUT))
     }
 
     /// Gives up the link if an error shows that it no longer works. `limit` is the timeout of the failed command.
-    fn note(&self, error: &Error, limit: Duration) {
+    fn close_if_broken(&self, error: &Error, timeout: Duration) {
         // A shorter limit is the choice of a publisher, and says little about the server.
-        if error.kind() == ErrorKind::Timeout && limit >= LIMIT {
-            self.leave_silent_server();
+        if error.kind() == ErrorKind::Timeout && timeout >= REPLY_TIMEOUT {
+            self.abandon_server();
         }
         // A token can expire.
         if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) {
@@ -123,7 +130,7 @@ fn closed() -> Error {
 
 impl reconnect::Link for Link {
     fn is_usable(&self) -> bool {
-        !self.watch.has_ended() && self.session.is_open() && !self.silence.is_cancelled()
+        !self.watch.has_ended() && self.session.is_open() && !self.timeout_token.is_cancelled()
     }
 }
 
@@ -132,7 +139,7 @@ impl Drop for Link {
         // The link can be replaced before its monitor has seen the end.
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
-        } else if self.silence.is_cancelled() {
+        } else if self.timeout_token.is_cancelled() {
             self.watch.lose(closed().with_message(
                 "another connection to the same server timed out, so windlass closed this one too",
             ));
@@ -221,7 +228,7 @@ impl Connection {
     /// Asks about a key. A restarted server accepts connections while it loads its data, and a cluster redirects to a dead
     /// primary until its failover. Publishes that found this out by themselves could not be repeated in their order.
     async fn probe(&self, key: &str) -> Result<()> {
-        let is_unready = |reply: &Reply| reply.is_occupied() || reply.has(&["CLUSTERDOWN"]);
+        let is_unready = |reply: &Reply| reply.is_busy() || reply.has(&["CLUSTERDOWN"]);
         match self.run::<redis::Value>("connect", key, redis::cmd("EXISTS").arg(key)).await {
             // The user may lack the permission.
             Err(error)
@@ -285,7 +292,7 @@ impl Connection {
         turn: Option<&Turn<'_>>,
     ) -> Result<(T, Arc<Link>)> {
         let mut request = Request { digest: self.digest(request.command), ..request };
-        for detour in 0..MAX_DETOURS {
+        for redirects in 0..MAX_REDIRECTS {
             if let Some(turn) = turn {
                 turn.wait(&link).await;
             }
@@ -310,8 +317,8 @@ impl Connection {
                 }
                 _ => return Err(error),
             }
-            if detour > 0 {
-                SystemClock.sleep(PAUSES.delay(detour, 0)).await;
+            if redirects > 0 {
+                SystemClock.sleep(REDIRECT_BACKOFF.delay(redirects, 0)).await;
             }
         }
         Ok((link.send(request).await?, link))

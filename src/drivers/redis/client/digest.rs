@@ -39,7 +39,7 @@ async fn accepts_digests(session: &Session) -> Result<bool> {
     for keys in [&[][..], &["windlass:absent"]] {
         let probe = cmd("EVALSHA").arg("0".repeat(40)).arg(keys.len()).arg(keys).take();
         let Err(error) = session.ask::<()>(&probe).await else { break };
-        let Some(reply) = Reply::of(&error).filter(|reply| !reply.is_occupied()) else { return Err(error) };
+        let Some(reply) = Reply::of(&error).filter(|reply| !reply.is_busy()) else { return Err(error) };
         if is_denied(&error) {
             break;
         }
@@ -57,7 +57,7 @@ fn is_denied(error: &Error) -> bool {
 }
 
 /// Returns true if the server does not know a digest.
-fn is_unknown(error: &Error) -> bool {
+fn is_unknown_script(error: &Error) -> bool {
     Reply::of(error).is_some_and(|reply| reply.has(&["NOSCRIPT"]))
 }
 
@@ -95,6 +95,6 @@ impl SentScripts {
     pub(super) fn needs_text(&self, error: &Error) -> bool {
         let is_denied = is_denied(error);
         self.is_denied.fetch_or(is_denied, Ordering::Relaxed);
-        is_denied || is_unknown(error)
+        is_denied || is_unknown_script(error)
     }
 }

@@ -46,7 +46,7 @@ impl Reply {
     }
 
     /// Returns true if the server runs hardly any command, because it loads its data or runs a long script.
-    pub(super) fn is_occupied(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         self.has(&["LOADING", "BUSY"])
     }
 
@@ -108,7 +108,7 @@ pub(crate) fn is_denial(error: &Error) -> bool {
 ///
 /// A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the message of a
 /// forbidden settlement.
-pub(crate) fn may_pass(error: &Error) -> bool {
+pub(crate) fn may_be_transient(error: &Error) -> bool {
     let can_be_repaired = match error.kind() {
         // The message is too large, and was not sent.
         ErrorKind::Refused if error.operation() == "publish" && Reply::of(error).is_none() => false,

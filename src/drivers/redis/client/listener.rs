@@ -10,14 +10,14 @@ use redis::{FromRedisValue, Value, cmd};
 
 use super::connection::Connection;
 use super::lua::milliseconds;
-use super::session::{LIMIT, Request};
+use super::session::{REPLY_TIMEOUT, Request};
 use crate::error::Result;
 
 /// The time for which one read blocks. A check follows each one, so this is also the time between two checks.
-pub(crate) const BLOCK: Duration = Duration::from_secs(5);
+pub(crate) const BLOCK_TIME: Duration = Duration::from_secs(5);
 
 /// The time between two fetches of a source that listens and notices nothing.
-pub(crate) const SAFETY_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// An `XREAD`. Its result is true if it has found an entry.
 type Read = Shared<BoxFuture<'static, Result<bool>>>;
@@ -44,7 +44,7 @@ impl Listener {
         ids: &[String],
         has_changed: impl Fn() -> F,
     ) -> Result<()> {
-        while !self.read(keys, ids, BLOCK).await? && !has_changed().await? {}
+        while !self.read(keys, ids, BLOCK_TIME).await? && !has_changed().await? {}
         Ok(())
     }
 
@@ -89,7 +89,7 @@ pub(crate) async fn read_blocking<T: FromRedisValue>(
 ) -> Result<Option<T>> {
     let mut command = cmd("XREAD");
     command.arg("COUNT").arg(1).arg("BLOCK").arg(milliseconds(block)).arg("STREAMS").arg(keys).arg(ids);
-    let request = Request { limit: block + LIMIT, ..Request::new("wait", &command) };
+    let request = Request { timeout: block + REPLY_TIMEOUT, ..Request::new("wait", &command) };
     let key = keys.first().map_or("", String::as_str);
     let link = connection.link(key).await?;
     // An old primary would keep the read blocked while entries arrive at the new one.

@@ -28,7 +28,7 @@ const IGNORED: [&str; 3] = [
 
 /// The advice for a wrong URL, which differs between the drivers.
 #[derive(Clone, Copy)]
-pub(crate) struct Forms {
+pub(crate) struct UrlHints {
     pub(crate) plain: &'static str,
     pub(crate) sentinel: &'static str,
     /// The scheme of an encrypted connection.
@@ -41,7 +41,7 @@ pub(crate) struct Forms {
 pub(crate) struct Options {
     pub(crate) endpoint: Endpoint,
     pub(crate) trust: Trust,
-    pub(crate) forms: Forms,
+    pub(crate) hints: UrlHints,
     /// The servers, or the Sentinels. A name that starts with a slash is a Unix socket.
     pub(crate) hosts: Vec<Address>,
     pub(crate) sentinel: Option<Sentinel>,
@@ -60,7 +60,7 @@ pub(crate) struct Sentinel {
 }
 
 impl Options {
-    pub(crate) fn new(mut endpoint: Endpoint, trust: Trust, forms: Forms) -> Result<Self> {
+    pub(crate) fn new(mut endpoint: Endpoint, trust: Trust, hints: UrlHints) -> Result<Self> {
         let lease = endpoint.lease.unwrap_or(DEFAULT_LEASE).min(LONGEST_WAIT);
         if lease < Duration::from_secs(1) {
             return Err(invalid(format!("a lease of {lease:?} is too short; use at least 1 s")));
@@ -69,22 +69,22 @@ impl Options {
         let url = &mut endpoint.url;
         let sentinel = match url.scheme.as_str() {
             "redis" | "rediss" | "valkey" | "valkeys" => None,
-            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url, forms)?),
+            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url, hints)?),
             "unix" | "redis+unix" | "valkey+unix" => {
                 url.hosts = vec![Host { name: format!("/{}", take(&mut url.path)), port: None }];
                 None
             }
-            _ => return Err(invalid(format!("the URL scheme is unknown; {}", forms.plain))),
+            _ => return Err(invalid(format!("the URL scheme is unknown; {}", hints.plain))),
         };
         let port = if sentinel.is_some() { 26379 } else { 6379 };
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
         if hosts.is_empty() {
-            return Err(invalid(format!("the URL has no host; {}", forms.plain)));
+            return Err(invalid(format!("the URL has no host; {}", hints.plain)));
         }
         if endpoint.tls.is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
             return Err(invalid("TLS is not supported on a Unix socket; remove the TLS settings"));
         }
-        let database = take_database(url, forms)?;
+        let database = take_database(url, hints)?;
         let replicas = url.take_as("wait_for_replicas", "a number of replicas")?;
         let has_pass = take_login(url);
         url.parameters.retain(|(name, _)| !is_ignored(name));
@@ -92,7 +92,7 @@ impl Options {
             return Err(invalid(format!(
                 "an unknown URL parameter looks like a TLS setting, but TLS is not enabled; use `{}://`, or \
                  remove the parameter",
-                forms.encrypted
+                hints.encrypted
             )));
         }
         if has_pass && !url.parameters.is_empty() {
@@ -100,11 +100,11 @@ impl Options {
             return Err(invalid(format!(
                 "a URL parameter is unknown; if the password contains `&`, write it as `%26`; see `{}` for the \
                  valid names",
-                forms.page
+                hints.page
             )));
         }
-        url.refuse_unknown(forms.page)?;
-        Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease, replicas })
+        url.refuse_unknown(hints.page)?;
+        Ok(Self { endpoint, trust, hints, hosts, sentinel, database, lease, replicas })
     }
 }
 
@@ -151,18 +151,18 @@ fn take_flag(url: &mut Url, name: &str) -> Result<Option<bool>> {
 }
 
 /// Leaves only the database in the path.
-fn take_sentinel(url: &mut Url, forms: Forms) -> Result<Sentinel> {
+fn take_sentinel(url: &mut Url, hints: UrlHints) -> Result<Sentinel> {
     let path = take(&mut url.path);
     let (service, database) = path.split_once('/').unwrap_or((&path, ""));
     if service.is_empty() {
-        return Err(invalid(format!("the Sentinel service name is missing; {}", forms.sentinel)));
+        return Err(invalid(format!("the Sentinel service name is missing; {}", hints.sentinel)));
     }
     url.path = database.into();
     let login = Credentials { user: url.take("sentinel_username"), password: url.take("sentinel_password") };
     Ok(Sentinel { service: service.into(), login })
 }
 
-fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
+fn take_database(url: &mut Url, hints: UrlHints) -> Result<u32> {
     let parameter = url.take("db").or(url.take("database"));
     // With the other schemes, clients disagree about the parameter, and existing queues are in the database of the path.
     let applies = url.scheme.ends_with("unix") || url.scheme.ends_with("sentinel");
@@ -176,7 +176,7 @@ fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
              remove the parameter to keep using that database, or end the path with the number of another one",
         ));
     }
-    database.parse().map_err(|_| invalid(format!("the database is not a number; {}", forms.plain)))
+    database.parse().map_err(|_| invalid(format!("the database is not a number; {}", hints.plain)))
 }
 
 fn asks_for_encryption((name, value): &(String, String)) -> bool {
@@ -202,5 +202,5 @@ fn is_ignored(name: &str) -> bool {
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["Redis and BullMQ", &time(super::session::LIMIT), &time(DEFAULT_LEASE)]);
+    assert_row(&["Redis and BullMQ", &time(super::session::REPLY_TIMEOUT), &time(DEFAULT_LEASE)]);
 }

@@ -16,9 +16,9 @@ type Position = watch::Receiver<Option<usize>>;
 
 /// The latest unfinished publish for each key.
 #[derive(Default)]
-pub(super) struct Order(Mutex<HashMap<String, Position>>);
+pub(super) struct PublishOrder(Mutex<HashMap<String, Position>>);
 
-impl Order {
+impl PublishOrder {
     fn latest(&self) -> MutexGuard<'_, HashMap<String, Position>> {
         self.0.lock()
     }
@@ -32,7 +32,7 @@ impl Order {
 
 /// The place of one publish.
 pub(super) struct Turn<'a> {
-    order: &'a Order,
+    order: &'a PublishOrder,
     key: &'a str,
     own: watch::Sender<Option<usize>>,
     previous: Option<Position>,

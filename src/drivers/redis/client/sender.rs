@@ -8,8 +8,8 @@ use redis::{Arg, Cmd};
 
 use super::connection::{Connection, Link};
 use super::errors::Reply;
-use super::order::Order;
-use super::session::{LIMIT, Request};
+use super::order::PublishOrder;
+use super::session::{REPLY_TIMEOUT, Request};
 use crate::broker::Published;
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
@@ -18,8 +18,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The number of places for unconfirmed messages, and the bytes that one place stands for. A full window has 2 MiB, so
 /// it passes a slow network within the time limit.
-const WINDOW: u32 = 4_096;
-const PLACE_BYTES: usize = 512;
+const WINDOW_SLOTS: u32 = 4_096;
+const SLOT_BYTES: usize = 512;
 
 /// Larger messages may exceed that, up to 8 MiB: the window always has room for this many of this size.
 const LARGE_MESSAGES: usize = 32;
@@ -27,7 +27,7 @@ const LARGE_BYTES: usize = 256 * 1024;
 
 /// A command that adds one message. It returns a text, or nil if the queue does not exist.
 #[derive(Clone, Copy)]
-pub(crate) struct Addition<'a> {
+pub(crate) struct PublishCommand<'a> {
     /// Chooses the server of a cluster.
     pub(crate) key: &'a str,
     pub(crate) command: &'a Cmd,
@@ -35,7 +35,7 @@ pub(crate) struct Addition<'a> {
     pub(crate) may_repeat: bool,
 }
 
-impl Addition<'_> {
+impl PublishCommand<'_> {
     fn argument_sizes(&self) -> impl Iterator<Item = usize> {
         self.command
             .args_iter()
@@ -43,36 +43,40 @@ impl Addition<'_> {
     }
 
     /// Returns the number of places that the command takes in the window.
-    fn places(&self, connection: &Connection) -> u32 {
+    fn slots(&self, connection: &Connection) -> u32 {
         let unsent = if connection.digest(self.command).is_some() { 2 } else { 0 };
         let bytes: usize = self.argument_sizes().skip(unsent).sum();
-        let limit = WINDOW as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
-        u32::try_from(bytes.div_ceil(PLACE_BYTES).min(limit)).unwrap_or(WINDOW)
+        let limit = WINDOW_SLOTS as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
+        u32::try_from(bytes.div_ceil(SLOT_BYTES).min(limit)).unwrap_or(WINDOW_SLOTS)
     }
 }
 
 pub(crate) struct Sender {
     window: Window,
-    order: Order,
-    limit: Duration,
+    order: PublishOrder,
+    timeout: Duration,
 }
 
 impl Sender {
-    pub(crate) fn new(limit: Option<Duration>) -> Self {
-        Self { window: Window::new(WINDOW), order: Order::default(), limit: limit.unwrap_or(LIMIT) }
+    pub(crate) fn new(timeout: Option<Duration>) -> Self {
+        Self {
+            window: Window::new(WINDOW_SLOTS),
+            order: PublishOrder::default(),
+            timeout: timeout.unwrap_or(REPLY_TIMEOUT),
+        }
     }
 
-    pub(crate) async fn send(&self, connection: &Connection, addition: Addition<'_>) -> Result<()> {
-        self.send_with(connection, addition, true).await.map(drop)
+    pub(crate) async fn send(&self, connection: &Connection, publish: PublishCommand<'_>) -> Result<()> {
+        self.send_with(connection, publish, true).await.map(drop)
     }
 
     /// Like [`send`](Self::send), for a script that returns `duplicate` if its key is in use.
     pub(crate) async fn send_once(
         &self,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
     ) -> Result<Published> {
-        let reply = self.send_with(connection, addition, true).await?;
+        let reply = self.send_with(connection, publish, true).await?;
         Ok(if reply == "duplicate" { Published::Duplicate } else { Published::New })
     }
 
@@ -80,33 +84,33 @@ impl Sender {
     pub(crate) async fn send_with(
         &self,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
         waits_for_move: bool,
     ) -> Result<String> {
         let request =
-            Request { limit: self.limit, waits_for_move, ..Request::new("publish", addition.command) };
-        let places = addition.places(connection);
+            Request { timeout: self.timeout, waits_for_move, ..Request::new("publish", publish.command) };
+        let slots = publish.slots(connection);
         let mut reply = String::new();
         let (used, refusal, kept) = (&OnceLock::new(), &OnceLock::new(), &mut reply);
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
-            let sent = self.send_on(link, connection, addition, request).await;
+            let sent = self.send_on(link, connection, publish, request).await;
             sent.map(|text| *kept = text).inspect_err(|error| {
                 if !is_unanswered(error) {
                     refusal.get_or_init(|| error.clone());
                 }
             })
         };
-        let largest = addition.argument_sizes().max().unwrap_or(0);
+        let largest = publish.argument_sizes().max().unwrap_or(0);
         let prepare = || async {
-            connection.check_argument("publish", addition.key, largest).await?;
-            connection.ready_link(addition.key).await
+            connection.check_argument("publish", publish.key, largest).await?;
+            connection.ready_link(publish.key).await
         };
         // In a cluster, a server that is down must not hold up the keys of the others.
-        let line = if connection.servers.in_cluster.load(Ordering::Relaxed) { addition.key } else { "" };
-        let is_connected = &|| connection.is_ready(addition.key);
+        let line = if connection.servers.in_cluster.load(Ordering::Relaxed) { publish.key } else { "" };
+        let is_connected = &|| connection.is_ready(publish.key);
         let route = Route { line, is_connected, on_outage: OnOutage::Wait };
-        let published = self.window.publish(self.limit, places, route, prepare, send).await;
+        let published = self.window.publish(self.timeout, slots, route, prepare, send).await;
         published.map(|()| reply).map_err(|error| {
             // The refusal of a replica ends the connection, too, but its outcome is known. Slow replicas do not end it.
             if let Some(refusal) = refusal.get() {
@@ -123,13 +127,13 @@ impl Sender {
         &self,
         link: Arc<Link>,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
         request: Request<'_>,
     ) -> Result<String> {
-        let (Addition { key, may_repeat, .. }, started) = (addition, SystemClock.now());
+        let (PublishCommand { key, may_repeat, .. }, started) = (publish, SystemClock.now());
         let turn = connection.servers.in_cluster.load(Ordering::Relaxed).then(|| self.order.join(key));
         let mut entry = connection.follow::<Option<String>>(link, key, request, turn.as_ref()).await;
-        let left = || LIMIT.saturating_sub(SystemClock.now() - started);
+        let left = || REPLY_TIMEOUT.saturating_sub(SystemClock.now() - started);
         if may_repeat && entry.as_ref().is_err_and(is_unanswered) && !left().is_zero() {
             let again = Box::pin(async {
                 connection.follow(connection.link(key).await?, key, request, turn.as_ref()).await
@@ -143,8 +147,8 @@ impl Sender {
         let (entry, link) = entry?;
         let entry = entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
         // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
-        let limit = (self.limit / 4).min(LIMIT / 2);
-        link.session.replicas.confirm(connection.servers.options.replicas, limit).await.map(|()| entry)
+        let timeout = (self.timeout / 4).min(REPLY_TIMEOUT / 2);
+        link.session.replicas.confirm(connection.servers.options.replicas, timeout).await.map(|()| entry)
     }
 }
 

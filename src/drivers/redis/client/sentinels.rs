@@ -12,7 +12,7 @@ use redis::cmd;
 use super::LOG;
 use super::options::Sentinel;
 use super::servers::{Access, Servers};
-use super::session::{LIMIT, Session};
+use super::session::{REPLY_TIMEOUT, Session};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::shared::connecting::dialer::combine;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -33,7 +33,7 @@ impl Servers {
         let (hosts, first) = (&self.options.hosts, self.first_sentinel.load(Ordering::Relaxed));
         let start = |index: usize| {
             let attempt = Box::pin(attempt(hosts[index].clone()));
-            async move { (index, within(&SystemClock, LIMIT, attempt).await) }
+            async move { (index, within(&SystemClock, REPLY_TIMEOUT, attempt).await) }
         };
         let (mut running, mut started, mut errors) = (FuturesUnordered::new(), 0, Vec::new());
         while errors.len() < hosts.len() {
@@ -66,17 +66,17 @@ impl Servers {
 
     async fn watch_primary(&self, sentinel: &Sentinel, primary: &Address) -> Result<()> {
         let access = self.access().await?;
-        let consult_any = || self.race_sentinels(|host| sentinel.consult(host, &access));
+        let query_any = || self.race_sentinels(|host| sentinel.query(host, &access));
         let mut asked_at = SystemClock.now();
-        let (mut session, mut named) = consult_any().await?;
+        let (mut session, mut named) = query_any().await?;
         while named == *primary {
             // A Sentinel that is always slow must not cause new connections for each question.
-            let patience = HEAD_START + (SystemClock.now() - asked_at);
+            let hedge_delay = HEAD_START + (SystemClock.now() - asked_at);
             SystemClock.sleep(SENTINEL_INTERVAL).await;
             asked_at = SystemClock.now();
             let other = pin!(async {
-                SystemClock.sleep(patience).await;
-                consult_any().await
+                SystemClock.sleep(hedge_delay).await;
+                query_any().await
             });
             let (replacement, answer) = tokio::select! {
                 answer = sentinel.primary(&session) => (None, answer?),
@@ -90,7 +90,7 @@ impl Servers {
 
 impl Sentinel {
     /// Connects to a Sentinel, and asks for the primary.
-    pub(super) async fn consult(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
+    pub(super) async fn query(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
         let session = Session::open(host, access.encryption.as_ref()).await?;
         let is_refused = |error: &Error| error.kind() == ErrorKind::Unauthorized;
         let mut login = session.log_in(&self.login).await;

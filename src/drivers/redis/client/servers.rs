@@ -13,7 +13,7 @@ use super::connection::address;
 use super::digest::Digests;
 use super::errors::optional;
 use super::options::Options;
-use super::session::{LIMIT, Session};
+use super::session::{REPLY_TIMEOUT, Session};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::connecting::dialer::{Dialer, Log};
 use crate::error::{Error, ErrorKind, Result};
@@ -33,8 +33,8 @@ pub(crate) struct Servers {
     hosts: Mutex<Vec<Address>>,
     /// The host names that the servers of a cluster announce, by their addresses.
     names: Mutex<HashMap<String, String>>,
-    /// The tokens of [`silence`](Self::silence), by the addresses of their servers.
-    silences: Mutex<HashMap<String, CancellationToken>>,
+    /// The tokens of [`timeout_token`](Self::silence), by the addresses of their servers.
+    timeout_tokens: Mutex<HashMap<String, CancellationToken>>,
     /// The index of the Sentinel to ask first.
     pub(super) first_sentinel: AtomicUsize,
 }
@@ -51,7 +51,7 @@ impl Servers {
         Arc::new(Self {
             hosts: Mutex::new(options.hosts.clone()),
             names: Mutex::default(),
-            silences: Mutex::default(),
+            timeout_tokens: Mutex::default(),
             first_sentinel: AtomicUsize::new(0),
             options,
             dialer,
@@ -95,10 +95,10 @@ impl Servers {
     }
 
     /// Returns the token that the links to a server share, until one of them finds it silent.
-    pub(super) fn silence(&self, host: &Address) -> CancellationToken {
-        let mut silences = self.silences.lock();
-        silences.retain(|_, token| !token.is_cancelled());
-        silences.entry(host.to_string()).or_default().clone()
+    pub(super) fn timeout_token(&self, host: &Address) -> CancellationToken {
+        let mut timeout_tokens = self.timeout_tokens.lock();
+        timeout_tokens.retain(|_, token| !token.is_cancelled());
+        timeout_tokens.entry(host.to_string()).or_default().clone()
     }
 
     pub(super) async fn access(&self) -> Result<Access> {
@@ -111,7 +111,7 @@ impl Servers {
     pub(crate) async fn connect(&self, host: Option<Address>) -> Result<Session> {
         let access = self.access().await?;
         if let Some(host) = host {
-            let opened = within(&SystemClock, LIMIT, self.open(host.clone(), &access)).await;
+            let opened = within(&SystemClock, REPLY_TIMEOUT, self.open(host.clone(), &access)).await;
             let opened = opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect")));
             return opened.map_err(|error| error.with_context("host", host.to_string()));
         }
@@ -119,7 +119,7 @@ impl Servers {
             return self.race_sentinels(|host| self.reach(host, &access)).await;
         }
         let hosts = self.hosts().clone();
-        Ok(self.dialer.any(&hosts, LIMIT, |host| self.reach(host, &access)).await?.0)
+        Ok(self.dialer.any(&hosts, REPLY_TIMEOUT, |host| self.reach(host, &access)).await?.0)
     }
 
     async fn reach(&self, host: Address, access: &Access) -> Result<Session> {
@@ -127,7 +127,7 @@ impl Servers {
             let session = self.open(host, access).await?;
             return if self.options.hosts.len() > 1 { refuse_replica(session).await } else { Ok(session) };
         };
-        let (_, primary) = sentinel.consult(host, access).await?;
+        let (_, primary) = sentinel.query(host, access).await?;
         let opened = async { refuse_replica(self.open(primary.clone(), access).await?).await };
         opened.await.map_err(|error| {
             let details = error.message().map(|text| format!(": {text}")).unwrap_or_default();
@@ -144,7 +144,7 @@ impl Servers {
         let (named, plain) = (Address { name, port: host.port }, host.clone());
         let (first, second) = if encryption.is_some() { (named, plain) } else { (plain, named) };
         let mut session =
-            match within(&SystemClock, LIMIT / 2, Box::pin(Session::open(first, encryption))).await {
+            match within(&SystemClock, REPLY_TIMEOUT / 2, Box::pin(Session::open(first, encryption))).await {
                 Some(Ok(session)) => session,
                 Some(Err(error)) => Session::open(second, encryption).await.map_err(|_| error)?,
                 None => Session::open(second, encryption).await?,
@@ -165,9 +165,9 @@ impl Servers {
 }
 
 async fn refuse_replica(session: Session) -> Result<Session> {
-    match greeting(&session, "role").await?.as_deref() {
+    match hello_field(&session, "role").await?.as_deref() {
         // In a cluster, a replica redirects to its primary.
-        Some("replica") if greeting(&session, "mode").await?.as_deref() != Some("cluster") => {
+        Some("replica") if hello_field(&session, "mode").await?.as_deref() != Some("cluster") => {
             Err(Error::new(ErrorKind::Disconnected, "connect")
                 .with_message("the server is a replica, but windlass needs the primary"))
         }
@@ -176,7 +176,7 @@ async fn refuse_replica(session: Session) -> Result<Session> {
 }
 
 /// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
-pub(crate) async fn greeting(session: &Session, name: &str) -> Result<Option<String>> {
+pub(crate) async fn hello_field(session: &Session, name: &str) -> Result<Option<String>> {
     let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
     let field = fields.into_iter().find(|(found, _)| found == name);
     Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))

@@ -20,7 +20,7 @@ use crate::network::tls::Encryption;
 use crate::network::url::Address;
 
 /// The time limit for connecting, and for each reply. Arriving data extends the latter.
-pub(crate) const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of commands that can wait for the socket. It exceeds the window for publishing, because a command that
 /// waits for room can be overtaken.
@@ -31,7 +31,7 @@ const QUEUED_COMMANDS: usize = 16_384;
 pub(crate) struct Request<'a> {
     pub(crate) operation: &'static str,
     pub(crate) command: &'a Cmd,
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// True if the command goes to the server of a cluster that is importing its key.
     pub(crate) asking: bool,
     /// True if the command is repeated for a while if its keys are on two servers of a cluster.
@@ -42,7 +42,7 @@ pub(crate) struct Request<'a> {
 
 impl<'a> Request<'a> {
     pub(crate) fn new(operation: &'static str, command: &'a Cmd) -> Self {
-        Self { operation, command, limit: LIMIT, asking: false, waits_for_move: true, digest: None }
+        Self { operation, command, timeout: REPLY_TIMEOUT, asking: false, waits_for_move: true, digest: None }
     }
 }
 
@@ -132,14 +132,15 @@ impl Session {
         operation: &'static str,
         commands: &redis::Pipeline,
     ) -> Result<T> {
-        let reply = self.await_reply(LIMIT, pin!(commands.query_async(&mut self.redis.clone()))).await;
+        let reply =
+            self.await_reply(REPLY_TIMEOUT, pin!(commands.query_async(&mut self.redis.clone()))).await;
         reply
             .ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?
             .map_err(|error| classify(operation, error))
     }
 
     async fn exchange<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
-        let Request { operation, command, limit, asking, .. } = request;
+        let Request { operation, command, timeout, asking, .. } = request;
         let mut redis = self.redis.clone();
         let exchange = pin!(async {
             if !asking {
@@ -150,16 +151,16 @@ impl Session {
             let mut replies = redis.send_packed_commands(&both, 0, 2).await?;
             Ok(replies.pop().unwrap_or(Value::Nil))
         });
-        let reply = self.await_reply(limit, exchange).await;
+        let reply = self.await_reply(timeout, exchange).await;
         let reply = reply.ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?;
         let reply = reply.and_then(Value::extract_error).and_then(|reply| Ok(T::from_redis_value(reply)?));
         reply.map_err(|error| classify(operation, error))
     }
 
-    async fn await_reply<F: Future + Unpin>(&self, limit: Duration, mut reply: F) -> Option<F::Output> {
-        match within(&SystemClock, limit, &mut reply).await {
+    async fn await_reply<F: Future + Unpin>(&self, timeout: Duration, mut reply: F) -> Option<F::Output> {
+        match within(&SystemClock, timeout, &mut reply).await {
             // A shorter limit is the choice of the caller.
-            None if limit >= LIMIT => self.progress.while_receiving(reply).await,
+            None if timeout >= REPLY_TIMEOUT => self.progress.while_receiving(reply).await,
             reply => reply,
         }
     }

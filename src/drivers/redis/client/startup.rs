@@ -10,7 +10,7 @@ use super::connection::Connection;
 use super::digest::Digests;
 use super::errors::{Reply, optional};
 use super::replicas::check_wait;
-use super::servers::{Servers, greeting};
+use super::servers::{Servers, hello_field};
 use crate::engine::Findings;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::url::invalid;
@@ -157,7 +157,7 @@ async fn inspect(
     let link = connection.first.get().await?;
     let session = &link.session;
     let lose = |error: &Error| {
-        if !Reply::of(error).is_some_and(Reply::is_occupied) {
+        if !Reply::of(error).is_some_and(Reply::is_busy) {
             link.watch.lose(error.clone());
         }
     };
@@ -168,10 +168,10 @@ async fn inspect(
     let mode = match setting("redis_mode") {
         _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
         Some(mode) => mode,
-        None => greeting(session, "mode").await?.unwrap_or_default(),
+        None => hello_field(session, "mode").await?.unwrap_or_default(),
     };
     if mode == "sentinel" {
-        return Err(invalid(format!("the server is a Sentinel; {}", servers.options.forms.sentinel)));
+        return Err(invalid(format!("the server is a Sentinel; {}", servers.options.hints.sentinel)));
     }
     if mode == "cluster" {
         let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();

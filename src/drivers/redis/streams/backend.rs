@@ -94,20 +94,20 @@ impl RedisBackend {
     async fn open_exclusive(&self, owner: Owner<RedisRegistry>) -> Result<Arc<dyn MessageSource>> {
         let (ownership, options) = (owner.ownership(), SourceOptions::default());
         let queue = self.queue(&ownership.queue, self.owners.registry().stream(ownership), &options);
-        let dead_letters = self.own(&dead_letters_of(ownership.name(), DEFAULT_GROUP));
+        let dead_letters = self.default_queue(&dead_letters_of(ownership.name(), DEFAULT_GROUP));
         let queue = Queue { is_owner: true, dead_letters: dead_letters.stream.key.clone(), ..queue };
         owner.open(self.driver(queue, dead_letters, &options)).await
     }
 
     /// Returns a queue at the place where windlass creates it.
-    fn own(&self, name: &str) -> Queue {
+    fn default_queue(&self, name: &str) -> Queue {
         self.queue(name, Stream::of(name, self.profile.in_cluster), &SourceOptions::default())
     }
 
     /// Returns a queue. If another program has created `orders.dlq`, its key has no braces.
     async fn find(&self, name: &str, options: &SourceOptions) -> Result<Queue> {
         let own = Stream::of(name, self.profile.in_cluster);
-        let is_plain = own.key != name && !self.sees(&own.key).await? && self.sees(name).await?;
+        let is_plain = own.key != name && !self.is_visible(&own.key).await? && self.is_visible(name).await?;
         Ok(self.queue(name, if is_plain { Stream::at(name, self.profile.in_cluster) } else { own }, options))
     }
 
@@ -129,7 +129,7 @@ impl RedisBackend {
     }
 
     /// Returns true if a key exists, and the user may know that.
-    async fn sees(&self, key: &str) -> Result<bool> {
+    async fn is_visible(&self, key: &str) -> Result<bool> {
         match Box::pin(self.connection.run("find queue", key, cmd("EXISTS").arg(key))).await {
             Err(error) if is_denial(&error) => Ok(false),
             exists => exists,
@@ -154,7 +154,7 @@ impl Backend for RedisBackend {
             let found = self.find(queue, options).await?;
             let dead_letters = match &options.dead_letter_queue {
                 Some(name) => self.find(name, options).await?,
-                None => self.own(&dead_letters_of(queue, group(options))),
+                None => self.default_queue(&dead_letters_of(queue, group(options))),
             };
             open_source(self.driver(found, dead_letters, options)).await
         })
@@ -209,7 +209,7 @@ impl Backend for RedisBackend {
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.own(queue).create().await })
+        Box::pin(async move { self.default_queue(queue).create().await })
     }
 
     fn create_keyed_queue<'a>(
@@ -217,11 +217,11 @@ impl Backend for RedisBackend {
         queue: &'a str,
         max_per_key: u32,
     ) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move { self.own(queue).create_keyed(max_per_key).await })
+        Box::pin(async move { self.default_queue(queue).create_keyed(max_per_key).await })
     }
 
     fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.own(queue).convert(max_per_key).await })
+        Box::pin(async move { self.default_queue(queue).convert(max_per_key).await })
     }
 
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
@@ -233,7 +233,7 @@ impl Backend for RedisBackend {
     }
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.own(queue).delete().await })
+        Box::pin(async move { self.default_queue(queue).delete().await })
     }
 
     fn stats<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<QueueStats>> {
@@ -257,7 +257,7 @@ impl Backend for RedisBackend {
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.publisher.broadcast(&self.own(topic), &message).await })
+        Box::pin(async move { self.publisher.broadcast(&self.default_queue(topic), &message).await })
     }
 
     fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
@@ -292,7 +292,7 @@ impl Tools for RedisBackend {
     }
 
     fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
-        Box::pin(async move { self.own(queue).max_per_key().await })
+        Box::pin(async move { self.default_queue(queue).max_per_key().await })
     }
 
     fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {

@@ -39,7 +39,7 @@ const SHARED: StorageKey = StorageKey::Fixed(
 );
 
 /// The last delivered entry of a stream, and the entries whose lease is over.
-type Lane = (String, Vec<Entry>);
+type StreamScan = (String, Vec<Entry>);
 
 /// The score, the hash, the id and the fields of a delayed message.
 type Member = (String, String, String, Fields);
@@ -142,7 +142,7 @@ impl Queue {
 
     /// Returns true if only this group reads the stream, so that copies go to the stream itself.
     pub(super) async fn is_exclusive(&self) -> Result<bool> {
-        let (is_exclusive, ..): (bool, Lane, Lane, bool) =
+        let (is_exclusive, ..): (bool, StreamScan, StreamScan, bool) =
             self.run("find queue", self.script(&scripts::BROWSE).arg(1)).await?;
         Ok(is_exclusive)
     }
@@ -151,7 +151,7 @@ impl Queue {
         let is_delayed = visitor.part() == Part::Delayed;
         let is_in_flight = visitor.part() == Part::InFlight;
         let returning = if is_delayed || is_in_flight { 1 } else { visitor.left().min(MAX_RETURNING) };
-        let (is_exclusive, main, retries, is_keyed): (bool, Lane, Lane, bool) =
+        let (is_exclusive, main, retries, is_keyed): (bool, StreamScan, StreamScan, bool) =
             self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
         let key = |place: char, position: &str| match place {
             's' | 'd' if !is_exclusive => SHARED,

@@ -13,7 +13,7 @@ use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The access rules without which the only group of an own queue can still receive and ack.
-const DISPENSABLE: [&str; 10] =
+const OPTIONAL_RULES: [&str; 10] =
     ["+del", "+get", "+xadd", "+xclaim", "+xgroup|create", "+xrange", "+xread", "+xtrim", "+zadd", "+zrem"];
 
 pub(super) struct Checks {
@@ -43,7 +43,7 @@ impl Checks {
         &self,
         Check { operation, is_first }: Check,
         queue: &Queue,
-        chosen: Option<&Queue>,
+        custom_dlq: Option<&Queue>,
         group: &Group,
     ) -> Result<Findings> {
         let (mut findings, lost) = (Findings::default(), queue.connection.lost_connections());
@@ -51,8 +51,8 @@ impl Checks {
         if has_reconnected || !self.is_permitted.load(Ordering::Relaxed) {
             self.is_permitted.store(false, Ordering::Relaxed);
             let mut is_permitted = check_permissions(operation, queue, &mut findings).await?;
-            if let Some(chosen) = chosen {
-                match check_writable(operation, chosen).await {
+            if let Some(custom_dlq) = custom_dlq {
+                match check_writable(operation, custom_dlq).await {
                     // An open source still handles the good messages.
                     Err(error) if !is_first && (is_denial(&error) || error.kind() == ErrorKind::NotFound) => {
                         findings.warn(
@@ -106,7 +106,7 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
     let text = format!("the user lacks permissions; add `{}` to its ACL rules", rules.join(" "));
     match queue.run::<(bool, bool)>(operation, &queue.short_script(&scripts::OWNER, &[])).await {
         Ok((false, _)) if rules == ["+xtrim"] => Ok(true),
-        Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
+        Ok((_, true)) if rules.iter().all(|rule| OPTIONAL_RULES.contains(rule)) => {
             findings
                 .warn("permissions", format!("retries and some other operations may fail, because {text}"));
             Ok(false)

@@ -17,17 +17,17 @@ use super::queue::Queue;
 use super::shared_listener::{SharedListener, SharedReads};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::redis::client::listener::Listener;
-use crate::drivers::redis::client::session::LIMIT;
+use crate::drivers::redis::client::session::REPLY_TIMEOUT;
 use crate::error::{Chain, Escaped, Result};
 
 /// A source has traffic if two fetches within this time have found messages, or were woken for them.
 const BUSY_GAP: Duration = Duration::from_secs(5);
 
 /// The time without such a fetch after which a waiting source closes its own connections.
-const REST: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The connections that only one source uses. Dropping it closes them.
-pub(super) struct Own {
+pub(super) struct Dedicated {
     pub(super) queue: Arc<Queue>,
     /// The same queue on the connection of `listener`.
     pub(super) blocking_queue: Queue,
@@ -36,7 +36,7 @@ pub(super) struct Own {
     _opening: AbortOnDropHandle<()>,
 }
 
-impl Own {
+impl Dedicated {
     fn open(shared: &Queue) -> Self {
         let (name, key) = (shared.name.clone(), shared.stream.key.clone());
         let [commands, waiting] = ["consume", "wait"].map(|purpose| shared.connection.sibling(&key, purpose));
@@ -62,7 +62,7 @@ impl Own {
 
     /// Returns true if the connections are lost, or were not opened in time.
     fn has_failed(&self, now: Instant) -> bool {
-        now >= after(self.created_at, LIMIT) && !self.is_open()
+        now >= after(self.created_at, REPLY_TIMEOUT) && !self.is_open()
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Connections {
 
 #[derive(Default)]
 struct State {
-    own: Option<Arc<Own>>,
+    dedicated: Option<Arc<Dedicated>>,
     /// The last fetch that has found messages, or was woken for them. Another process may have been faster.
     active_at: Option<Instant>,
     is_woken: bool,
@@ -87,18 +87,18 @@ impl Connections {
     }
 
     /// Returns the connections of this source, if it has open ones.
-    pub(super) fn own(&self) -> Option<Arc<Own>> {
-        let own = self.state.lock().own.clone();
-        own.filter(|own| own.is_open())
+    pub(super) fn dedicated(&self) -> Option<Arc<Dedicated>> {
+        let dedicated = self.state.lock().dedicated.clone();
+        dedicated.filter(|dedicated| dedicated.is_open())
     }
 
     /// Returns the queue on the connection for the next command.
     pub(super) fn queue(&self) -> Arc<Queue> {
-        self.own().map_or_else(|| Arc::clone(&self.shared), |own| Arc::clone(&own.queue))
+        self.dedicated().map_or_else(|| Arc::clone(&self.shared), |dedicated| Arc::clone(&dedicated.queue))
     }
 
     pub(super) fn note_fetch(&self, has_messages: bool) {
-        if self.own().is_some() {
+        if self.dedicated().is_some() {
             self.listener.leave();
         }
         let (mut state, now) = (self.state.lock(), SystemClock.now());
@@ -106,9 +106,9 @@ impl Connections {
             return;
         }
         let has_traffic = state.active_at.replace(now).is_some_and(|last| now < after(last, BUSY_GAP));
-        if has_traffic && state.own.as_ref().is_none_or(|own| own.has_failed(now)) {
+        if has_traffic && state.dedicated.as_ref().is_none_or(|dedicated| dedicated.has_failed(now)) {
             // Dropping a connection can call a function of the user, so the lock is released first.
-            let _failed = state.own.replace(Arc::new(Own::open(&self.shared)));
+            let _failed = state.dedicated.replace(Arc::new(Dedicated::open(&self.shared)));
             drop(state);
         }
     }
@@ -121,19 +121,19 @@ impl Connections {
         has_changed: impl Fn() -> F,
     ) -> Result<()> {
         let in_shared_read = || self.listener.wait(keys, ids, &has_changed);
-        let until_rest = async {
-            let time_left = self.time_until_rest()?;
-            let own = self.own();
-            let wait = match &own {
-                Some(own) => Either::Left(own.listener.wait(keys, ids, &has_changed)),
+        let until_idle = async {
+            let time_left = self.time_until_idle()?;
+            let dedicated = self.dedicated();
+            let wait = match &dedicated {
+                Some(dedicated) => Either::Left(dedicated.listener.wait(keys, ids, &has_changed)),
                 None => Either::Right(in_shared_read()),
             };
             within(&SystemClock, time_left, wait).await
         };
-        match until_rest.await {
+        match until_idle.await {
             Some(woken) => woken?,
             None => {
-                self.close_own();
+                self.close_dedicated();
                 in_shared_read().await?;
             }
         }
@@ -141,18 +141,18 @@ impl Connections {
         Ok(())
     }
 
-    fn time_until_rest(&self) -> Option<Duration> {
+    fn time_until_idle(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let active_at = state.own.as_ref().and(state.active_at)?;
-        Some(after(active_at, REST).saturating_duration_since(SystemClock.now()))
+        let active_at = state.dedicated.as_ref().and(state.active_at)?;
+        Some(after(active_at, IDLE_TIMEOUT).saturating_duration_since(SystemClock.now()))
     }
 
-    fn close_own(&self) {
-        let _own = self.state.lock().own.take();
+    fn close_dedicated(&self) {
+        let _own = self.state.lock().dedicated.take();
     }
 
     pub(super) fn close(&self) {
-        self.close_own();
+        self.close_dedicated();
         self.listener.leave();
     }
 }

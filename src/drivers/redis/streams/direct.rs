@@ -12,20 +12,20 @@ use crate::engine::Fetch;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The size from which an entry is cheaper to read without a script.
-pub(super) const MIN_SIZE: usize = 2_048;
+pub(super) const DIRECT_MIN_SIZE: usize = 2_048;
 
 /// The most entries in one reply, as in `read.lua`. `XREADGROUP` has no limit in bytes, and the next ones may be larger.
-const STEP: usize = 32;
+const DIRECT_MAX_COUNT: usize = 32;
 
 /// The reply of `XREADGROUP` for one stream: its key, and its entries.
-type Read = Option<((Bytes, Vec<Entry>),)>;
+type GroupRead = Option<((Bytes, Vec<Entry>),)>;
 
 /// Adds entries until the stream has no more, or `room` is used up. `size` is that of the previous entry.
 ///
 /// The entries that were added before an error are valid deliveries.
-pub(super) async fn read(
+pub(super) async fn read_without_script(
     queue: &Queue,
-    mut room: Fetch,
+    mut limits: Fetch,
     mut size: usize,
     entries: &mut Vec<Entry>,
 ) -> Result<()> {
@@ -34,18 +34,18 @@ pub(super) async fn read(
     // The empty transaction ends an earlier watch. It also fails for a user whose read would run outside of one.
     let mut first = pipe();
     first.cmd("MULTI").ignore().cmd("EXEC").ignore();
-    let (mut obstacles,): (usize,) = link.send_all("receive", watch(&mut first, queue)).await?;
+    let (mut obstacles,): (usize,) = link.send_all("receive", watch_obstacles(&mut first, queue)).await?;
 
-    while room.max > 0 && room.bytes > 0 && size >= MIN_SIZE {
+    while limits.max > 0 && limits.bytes > 0 && size >= DIRECT_MIN_SIZE {
         if obstacles > 0 {
             return Err(
                 Error::new(ErrorKind::Refused, "receive").with_message("the queue has keys or an owner")
             );
         }
-        let count = room.bytes.div_ceil(size).min(room.max).min(STEP);
-        let executed: Option<(Read,)>;
+        let count = limits.bytes.div_ceil(size).min(limits.max).min(DIRECT_MAX_COUNT);
+        let executed: Option<(GroupRead,)>;
         (executed, obstacles) =
-            link.send_all("receive", watch(&mut transaction(queue, count), queue)).await?;
+            link.send_all("receive", watch_obstacles(&mut read_transaction(queue, count), queue)).await?;
         let Some((Some(((_, read),)),)) = executed else { break };
 
         let received = read.len();
@@ -55,13 +55,13 @@ pub(super) async fn read(
         if received < count {
             break;
         }
-        room = room.minus(received, bytes);
+        limits = limits.minus(received, bytes);
         size = bytes / received;
     }
     Ok(())
 }
 
-fn transaction(queue: &Queue, count: usize) -> Pipeline {
+fn read_transaction(queue: &Queue, count: usize) -> Pipeline {
     let mut commands = pipe();
     commands.cmd("MULTI").ignore();
     commands.cmd("XREADGROUP").arg("GROUP").arg(&queue.group).arg(queue.consumer());
@@ -71,7 +71,7 @@ fn transaction(queue: &Queue, count: usize) -> Pipeline {
 }
 
 /// Counts the keys that forbid a plain read, and aborts the next transaction if one appears.
-fn watch<'a>(commands: &'a mut Pipeline, queue: &Queue) -> &'a Pipeline {
+fn watch_obstacles<'a>(commands: &'a mut Pipeline, queue: &Queue) -> &'a Pipeline {
     let mut keys = vec![queue.stream.limit()];
     keys.extend((!queue.is_owner).then(|| queue.stream.owner()));
     commands.cmd("WATCH").arg(&keys).ignore().cmd("EXISTS").arg(&keys)

@@ -16,7 +16,7 @@ use super::token::Token;
 use super::{dropped, scripts};
 use crate::codec::queue::missing;
 use crate::drivers::redis::client::errors::{Reply, is_worth_repeating};
-use crate::drivers::redis::client::listener::SAFETY_INTERVAL;
+use crate::drivers::redis::client::listener::FALLBACK_POLL_INTERVAL;
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts};
@@ -35,7 +35,7 @@ pub(super) struct RedisDriver {
     /// The name of the dead-letter queue.
     dead_letters: String,
     /// The dead-letter queue, if the options name one.
-    chosen: Option<Queue>,
+    custom_dlq: Option<Queue>,
     checks: Checks,
     trimmer: Trimmer,
 }
@@ -51,16 +51,16 @@ impl RedisDriver {
         in_cluster: bool,
     ) -> Self {
         let name = dead_letters.name.clone();
-        let chosen = options.dead_letter_queue.is_some().then_some(dead_letters);
-        if let Some(chosen) = &chosen
-            && (!in_cluster || Slot::for_key(&chosen.stream.key) == Slot::for_key(&queue.stream.key))
+        let custom_dlq = options.dead_letter_queue.is_some().then_some(dead_letters);
+        if let Some(custom_dlq) = &custom_dlq
+            && (!in_cluster || Slot::for_key(&custom_dlq.stream.key) == Slot::for_key(&queue.stream.key))
         {
-            queue.dead_letters.clone_from(&chosen.stream.key);
+            queue.dead_letters.clone_from(&custom_dlq.stream.key);
         }
         // The first dead letter of an exclusive queue creates their queue.
-        let group = Group::new(chosen.is_none() && !queue.is_owner && !options.discard_dead_letters);
+        let group = Group::new(custom_dlq.is_none() && !queue.is_owner && !options.discard_dead_letters);
         let receiver = Receiver::new(queue.clone(), group, reads);
-        Self { receiver, trimmer, checks, queue, dead_letters: name, chosen }
+        Self { receiver, trimmer, checks, queue, dead_letters: name, custom_dlq }
     }
 
     /// Settles in one script. Repeats the actions whose entry, group or dead-letter queue is gone.
@@ -71,7 +71,8 @@ impl RedisDriver {
         }
         let are_acks =
             steps.iter().all(|(token, action)| matches!(action, Action::Remove) && !token.is_retry);
-        let mut results = if are_acks { self.ack(steps).await? } else { self.act(steps, false).await? };
+        let mut results =
+            if are_acks { self.ack(steps).await? } else { self.run_settle_script(steps, false).await? };
         let has = |result: &Result<()>, kind| result.as_ref().is_err_and(|error| error.kind() == kind);
         let is_open = |index: &usize| {
             has(&results[*index], ErrorKind::Stale) || has(&results[*index], ErrorKind::NotFound)
@@ -84,7 +85,8 @@ impl RedisDriver {
             self.receiver.group.join("settle", &self.queue).await?;
         }
         let again: Vec<_> = open.iter().map(|index| steps[*index]).collect();
-        let repeated = self.act(&again, true).await.unwrap_or_else(|error| vec![Err(error); again.len()]);
+        let repeated =
+            self.run_settle_script(&again, true).await.unwrap_or_else(|error| vec![Err(error); again.len()]);
         for (index, result) in open.into_iter().zip(repeated) {
             results[index] = result;
         }
@@ -99,7 +101,7 @@ impl RedisDriver {
         {
             return Ok(acked?.into_iter().map(|is_acked| is_acked.ok_or_else(|| self.stale())).collect());
         }
-        self.act(steps, false).await
+        self.run_settle_script(steps, false).await
     }
 
     async fn ack(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
@@ -112,7 +114,7 @@ impl RedisDriver {
         Ok((0..steps.len()).map(result).collect())
     }
 
-    async fn act(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
+    async fn run_settle_script(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
         let mut script =
             self.queue.script(if is_keyed(steps) { &scripts::KEYED_SETTLE } else { &scripts::SETTLE });
         let mut written = Vec::with_capacity(steps.len());
@@ -155,7 +157,7 @@ impl RedisDriver {
             Action::Retry { message, delay } => {
                 ("retry", milliseconds(*delay), pack(&message.with_error_header(), message.attempt(), 0)?)
             }
-            Action::DeadLetter(letter) => ("dead-letter", 0, pack(&self.label(letter), 1, 0)?),
+            Action::DeadLetter(letter) => ("dead-letter", 0, pack(&self.with_group_header(letter), 1, 0)?),
         };
         let copy = if with_copy { copy(1)? } else { Vec::new() };
         self.queue.check_argument("settle", changes.len().max(copy.len())).await?;
@@ -169,27 +171,30 @@ impl RedisDriver {
     }
 
     /// Adds the group to a dead letter whose queue other groups may share.
-    fn label(&self, letter: &Message) -> Message {
-        match self.chosen.as_ref().is_some_and(|chosen| chosen.name != self.queue.name) {
+    fn with_group_header(&self, letter: &Message) -> Message {
+        match self.custom_dlq.as_ref().is_some_and(|custom_dlq| custom_dlq.name != self.queue.name) {
             true => letter.clone().with_header(GROUP_HEADER, self.queue.group.as_str()),
             false => letter.clone(),
         }
     }
 
     /// Returns the dead letter and its queue, if that is in another slot of the cluster.
-    fn distant<'a>(&'a self, (token, action): &'a Step) -> Option<(&'a Arc<Token>, &'a Message, &'a Queue)> {
+    fn cross_slot_dead_letter<'a>(
+        &'a self,
+        (token, action): &'a Step,
+    ) -> Option<(&'a Arc<Token>, &'a Message, &'a Queue)> {
         let Action::DeadLetter(letter) = action else { return None };
         Some((
             token,
             letter,
-            self.chosen.as_ref().filter(|chosen| chosen.stream.key != self.queue.dead_letters)?,
+            self.custom_dlq.as_ref().filter(|custom_dlq| custom_dlq.stream.key != self.queue.dead_letters)?,
         ))
     }
 
     /// Moves a dead letter in separate steps. The first one checks that the delivery has not ended.
-    async fn move_distant(&self, token: &Arc<Token>, letter: &Message, target: &Queue) -> Result<()> {
+    async fn move_across_slots(&self, token: &Arc<Token>, letter: &Message, target: &Queue) -> Result<()> {
         self.settle_one(token, Action::Extend).await?;
-        let fields = message::copy(&self.label(letter), 1, 0)?;
+        let fields = message::copy(&self.with_group_header(letter), 1, 0)?;
         let largest = fields.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         target.check_argument("dead-letter", largest).await?;
         let add = cmd("XADD")
@@ -235,7 +240,7 @@ impl Driver for RedisDriver {
         let capabilities = Capabilities::new().with_lease(Some(self.queue.lease));
         SourceFacts {
             is_worth_repeating,
-            poll_interval: SAFETY_INTERVAL,
+            poll_interval: FALLBACK_POLL_INTERVAL,
             needs_checks: true,
             retry_store: RetryStore::Message,
             keys: self.receiver.keys.get(),
@@ -244,8 +249,8 @@ impl Driver for RedisDriver {
         }
     }
 
-    async fn fetch(&self, room: Fetch) -> Result<Vec<(Message, Arc<Token>)>> {
-        self.receiver.fetch(room).await.inspect_err(|error| self.checks.note(error))
+    async fn fetch(&self, limits: Fetch) -> Result<Vec<(Message, Arc<Token>)>> {
+        self.receiver.fetch(limits).await.inspect_err(|error| self.checks.note(error))
     }
 
     async fn prefetch(&self, credit: Credit) -> Result<()> {
@@ -254,21 +259,22 @@ impl Driver for RedisDriver {
     }
 
     async fn settle(&self, batch: &[Step]) -> Result<Vec<Result<()>>> {
-        let (mut near, mut moves) = (Vec::with_capacity(batch.len()), Vec::new());
+        let (mut same_slot, mut moves) = (Vec::with_capacity(batch.len()), Vec::new());
         for step in batch {
-            match self.distant(step) {
-                Some((token, letter, target)) => moves.push(self.move_distant(token, letter, target)),
-                None => near.push(step),
+            match self.cross_slot_dead_letter(step) {
+                Some((token, letter, target)) => moves.push(self.move_across_slots(token, letter, target)),
+                None => same_slot.push(step),
             }
         }
-        let mut settled = Vec::with_capacity(near.len());
+        let mut settled = Vec::with_capacity(same_slot.len());
         // During a conversion, a source can hold deliveries of both kinds.
-        let kinds = near.chunk_by(|(one, _), (other, _)| one.lease.is_some() == other.lease.is_some());
+        let kinds = same_slot.chunk_by(|(one, _), (other, _)| one.lease.is_some() == other.lease.is_some());
         for part in Vec::from_iter(kinds.flat_map(|steps| steps.chunks(BATCH))) {
             settled.extend(self.settle_together(part).await.inspect_err(|error| self.checks.note(error))?);
         }
         let (mut settled, mut moved) = (settled.into_iter(), join_all(moves).await.into_iter());
-        let result = |step| if self.distant(step).is_some() { moved.next() } else { settled.next() };
+        let result =
+            |step| if self.cross_slot_dead_letter(step).is_some() { moved.next() } else { settled.next() };
         let results: Vec<_> = batch.iter().map_while(result).collect();
         results.iter().filter_map(|result| result.as_ref().err()).for_each(|error| self.checks.note(error));
         if batch.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_))) {
@@ -279,7 +285,7 @@ impl Driver for RedisDriver {
 
     async fn check(&self, request: Check) -> Result<Findings> {
         let findings =
-            self.checks.check(request, &self.queue, self.chosen.as_ref(), &self.receiver.group).await?;
+            self.checks.check(request, &self.queue, self.custom_dlq.as_ref(), &self.receiver.group).await?;
         self.trimmer.wake();
         Ok(findings)
     }

@@ -9,7 +9,7 @@ use crate::error::Escaped;
 /// error that has ended the search.
 pub(super) type Dropped = (u64, Option<String>, Option<String>, Option<String>);
 
-pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
+pub(super) fn report_dropped(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
     let (group, name) = (&queue.group, &queue.name);
     if restored > 0 {
         report_restored(queue, restored);

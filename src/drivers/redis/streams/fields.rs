@@ -24,7 +24,7 @@ const DISPLACED: &str = "windlass-field-";
 const MAX_FIELDS: usize = 1_000;
 
 /// The metadata of a message with fields of another program.
-pub(super) struct Foreign {
+pub(super) struct ForeignFields {
     pub(super) fields: Fields,
     /// True if these fields are the whole entry. Otherwise, they were added to one in the format of windlass.
     pub(super) is_whole: bool,
@@ -34,19 +34,19 @@ pub(super) fn is_bookkeeping(name: &[u8]) -> bool {
     name == NAMES.as_bytes() || name == EXTRA_NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
 }
 
-fn is_own(name: &[u8]) -> bool {
+fn is_own_field(name: &[u8]) -> bool {
     OWN_FIELDS.map(str::as_bytes).contains(&name)
 }
 
-impl Foreign {
+impl ForeignFields {
     /// Finds the fields of the producer in an entry.
     pub(super) fn find(entry: &Fields, has_own_format: bool) -> Option<Self> {
-        if has_own_format && entry.iter().all(|(name, _)| is_own(name)) {
+        if has_own_format && entry.iter().all(|(name, _)| is_own_field(name)) {
             return None;
         }
         let is_added = |name: &[u8]| {
             let marks: [&[u8]; 3] = [b"windlass-id", b"windlass-unsettled", b"windlass-properties"];
-            has_own_format && is_own(name) || is_bookkeeping(name) || marks.contains(&name)
+            has_own_format && is_own_field(name) || is_bookkeeping(name) || marks.contains(&name)
         };
         let unlisted = || {
             let fields = entry.iter().filter(|(name, _)| !is_added(name)).cloned().collect();
@@ -57,7 +57,7 @@ impl Foreign {
 
     fn new(fields: Fields, is_whole: bool) -> Option<Self> {
         let is_valid = (1..=MAX_FIELDS).contains(&fields.len())
-            && (is_whole || !fields.iter().any(|(name, _)| is_own(name)));
+            && (is_whole || !fields.iter().any(|(name, _)| is_own_field(name)));
         is_valid.then_some(Self { fields, is_whole })
     }
 
@@ -96,14 +96,14 @@ impl Foreign {
     }
 
     /// Returns the fields to add to those of windlass.
-    pub(super) fn beside_own(&self) -> Fields {
+    pub(super) fn for_copy(&self) -> Fields {
         let last: BTreeMap<_, _> = self.fields.iter().map(|(name, _)| name).zip(0..).collect();
         if !self.is_whole && last.len() == self.fields.len() {
             return self.fields.clone();
         }
         let mut stored = Vec::new();
         for (index, (name, value)) in self.fields.iter().enumerate() {
-            let has_place = !is_own(name) && last[name] == index;
+            let has_place = !is_own_field(name) && last[name] == index;
             let name = if has_place { name.clone() } else { format!("{DISPLACED}{index}").into() };
             stored.push((name, value.clone()));
         }
@@ -127,7 +127,7 @@ fn last_values(fields: &Fields) -> BTreeMap<&[u8], &Bytes> {
 /// Returns a list with `is_whole`, and then names and values in turn.
 #[cfg(feature = "json")]
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
-    let Foreign { fields, is_whole } = Foreign::of(message)?;
+    let ForeignFields { fields, is_whole } = ForeignFields::of(message)?;
     let texts = fields.iter().flat_map(|(name, value)| [&name[..], value].map(HeaderValue::text_or_bytes));
     Some(HeaderValue::List([(*is_whole).into()].into_iter().chain(texts).collect()))
 }
@@ -139,5 +139,10 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     let field = |pair: &[HeaderValue]| {
         Some((pair.first()?.as_bytes()?.to_vec(), Bytes::copy_from_slice(pair.get(1)?.as_bytes()?)))
     };
-    Some(message.with_metadata(Foreign::new(texts.chunks(2).map(field).collect::<Option<_>>()?, *is_whole)?))
+    Some(
+        message.with_metadata(ForeignFields::new(
+            texts.chunks(2).map(field).collect::<Option<_>>()?,
+            *is_whole,
+        )?),
+    )
 }

@@ -1,6 +1,6 @@
 //! Fuzzes the entries of streams, and the URL.
 
-use super::FORMS;
+use super::URL_HINTS;
 use super::message::{copy, read, unpack};
 use crate::drivers::redis::client::options::Options;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -12,7 +12,7 @@ use crate::source::Body;
 pub(crate) const ENTRIES: Parser = Parser { check, samples, extremes };
 
 pub(crate) fn options(endpoint: Endpoint) -> Result<()> {
-    Options::new(endpoint, Trust::FileAndSystem, FORMS).map(drop)
+    Options::new(endpoint, Trust::FileAndSystem, URL_HINTS).map(drop)
 }
 
 /// Takes a fetch as MessagePack. Wherever the body of an entry is, its copy is read back.

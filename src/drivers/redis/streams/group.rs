@@ -7,7 +7,7 @@ use super::{LOG, scripts};
 use crate::error::{ErrorKind, Result};
 
 /// The reply of `join.lua`.
-type Joining = (bool, Option<String>, (String, u64), [bool; 4]);
+type JoinReply = (bool, Option<String>, (String, u64), [bool; 4]);
 
 /// The reasons for a lasting warning.
 pub(super) struct Joined {
@@ -71,7 +71,7 @@ impl Group {
                 .arg(queue.is_owner)
                 .arg(state.max_per_key.unwrap_or(0));
         }
-        let joining = queue.run::<Joining>(operation, &join).await;
+        let joining = queue.run::<JoinReply>(operation, &join).await;
         let mut state = self.state();
         if joining.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             // A stream that appears later has only new entries.

@@ -35,10 +35,11 @@ const FRESHNESS: Duration = Duration::from_millis(2);
 type Progress = (Bytes, usize, String);
 
 /// The result of `outlook.lua`.
-pub(super) type Reported = ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
+pub(super) type ForecastReply =
+    ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
 
 /// The state of a queue at a fetch that has left no ready message.
-pub(super) struct Outlook {
+pub(super) struct Forecast {
     /// The last known entries of the stream, the retries and the signal.
     ids: [String; 3],
     /// The lowest scores of the delayed messages for all groups, and for this group.
@@ -56,8 +57,11 @@ pub(super) struct Outlook {
     lost_connections: u64,
 }
 
-impl Outlook {
-    pub(super) fn new((ids, scores, readers, due, lease_end, consumers): Reported, queue: &Queue) -> Self {
+impl Forecast {
+    pub(super) fn new(
+        (ids, scores, readers, due, lease_end, consumers): ForecastReply,
+        queue: &Queue,
+    ) -> Self {
         let (now, lost_connections) = (SystemClock.now(), queue.connection.lost_connections());
         let time = |left: Option<u64>| left.map(|left| after(now, Duration::from_millis(left)));
         let (due, lease_end) = (time(due), time(lease_end));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redis::cmd;
 
-use super::idle::Reported;
+use super::idle::ForecastReply;
 use super::queue::Queue;
 use super::scripts;
 use crate::clock::{Clock, SystemClock, after};
@@ -17,20 +17,20 @@ use crate::error::{Error, ErrorKind, Result};
 
 const CONVERT: &str = "convert queue";
 
-const SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
+const CONVERT_SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
                       by another application; create a new keyed queue, and move the messages to it";
-const BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
+const CONVERT_BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
                     or try again with a longer `lease_ms` in the URL";
 
 /// The pause while a conversion waits for the messages in flight.
-const PAUSE: Duration = Duration::from_millis(50);
+const CONVERT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, the outlook if no
 /// ready message is left, and the results of the acks.
-pub(super) type Fetched = (u32, bool, Bytes, Vec<Bytes>, Option<Reported>, Vec<bool>);
+pub(super) type KeyedFetched = (u32, bool, Bytes, Vec<Bytes>, Option<ForecastReply>, Vec<bool>);
 
 /// Names the further access rules of a keyed queue. A server may not say which command a script was denied.
-pub(super) fn explain(error: Error) -> Error {
+pub(super) fn explain_keyed(error: Error) -> Error {
     let Some(denial) = error.message().filter(|_| is_denial(&error)) else { return error };
     let text = format!("{denial}; keyed queues also need `+hdel +hget +hset +zrange +zrangebylex`");
     error.with_message(text)
@@ -47,14 +47,14 @@ impl Queue {
 
     /// Waits for up to one lease while a keyed queue has messages in flight, because they would be delivered again.
     pub(super) async fn convert(&self, max_per_key: Option<u32>) -> Result<()> {
-        let end = after(SystemClock.now(), self.lease + PAUSE);
+        let end = after(SystemClock.now(), self.lease + CONVERT_POLL_INTERVAL);
         let script = self.script(&scripts::KEYED_CONVERT).arg(max_per_key.unwrap_or(0)).take();
         let (kind, text) = loop {
-            match &*self.run::<String>(CONVERT, &script).await.map_err(explain)? {
+            match &*self.run::<String>(CONVERT, &script).await.map_err(explain_keyed)? {
                 "done" => return Ok(()),
-                "shared" => break (ErrorKind::Unsupported, SHARED),
-                _ if SystemClock.now() >= end => break (ErrorKind::Timeout, BUSY),
-                _ => SystemClock.sleep(PAUSE).await,
+                "shared" => break (ErrorKind::Unsupported, CONVERT_SHARED),
+                _ if SystemClock.now() >= end => break (ErrorKind::Timeout, CONVERT_BUSY),
+                _ => SystemClock.sleep(CONVERT_POLL_INTERVAL).await,
             }
         };
         Err(Error::new(kind, CONVERT).with_message(text).with_context("queue", &self.name))

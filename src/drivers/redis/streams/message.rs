@@ -7,7 +7,7 @@ use rmp::decode::{read_array_len, read_str_len};
 use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str_len};
 use serde_json::Value;
 
-use super::fields::{Foreign, is_bookkeeping};
+use super::fields::{ForeignFields, is_bookkeeping};
 use crate::broker::Copying;
 use crate::drivers::shared::escaping::text;
 use crate::error::Result;
@@ -58,17 +58,17 @@ fn has_own_format(fields: &Fields, body: &Body) -> bool {
 }
 
 /// Returns the message of an entry. `place` is the place of its body.
-pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Message {
+pub(super) fn read(entry: &str, fields: Fields, body_source: &Body, queue: &str) -> Message {
     let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u32>().ok();
-    let (is_own, mut others) = (has_own_format(&fields, place), Vec::new());
-    let foreign = Foreign::find(&fields, is_own);
+    let (is_own, mut others) = (has_own_format(&fields, body_source), Vec::new());
+    let foreign = ForeignFields::find(&fields, is_own);
     let (mut id, mut first_entry, mut body, mut properties) = (None, None, Bytes::new(), None);
     let (mut attempt, mut unsettled) = (None, 0_u32);
     for (name, value) in fields {
         match (&name[..], is_own) {
             (b"id", true) => id = Some(text(&value)),
             // The header is for a later source with another `place`.
-            (b"id", false) if *place == Body::Standard => {
+            (b"id", false) if *body_source == Body::Standard => {
                 id = Some(text(&value));
                 others.push((text(&name), value));
             }
@@ -92,7 +92,7 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
     // The id of an entry starts with its time.
     let message = message.with_ready_at_millis(entry.split_once('-').and_then(|(time, _)| time.parse().ok()));
     let message = json::received(message, properties.as_deref(), queue);
-    let message = find_body(others.into_iter().rev().fold(message, add_header), place);
+    let message = find_body(others.into_iter().rev().fold(message, add_header), body_source);
     foreign.into_iter().fold(message, Message::with_metadata)
 }
 
@@ -105,8 +105,8 @@ fn add_header(message: Message, (name, value): (String, Bytes)) -> Message {
 }
 
 /// Fills an empty body from the headers. This also repairs a message that was dead-lettered for lack of the option.
-fn find_body(message: Message, place: &Body) -> Message {
-    match place {
+fn find_body(message: Message, body_source: &Body) -> Message {
+    match body_source {
         Body::Field(name) => {
             let mut headers = message.headers().clone();
             match headers.remove(name).as_ref().and_then(HeaderValue::as_bytes) {
@@ -147,12 +147,14 @@ pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fi
     let values =
         [message.id().to_owned().into(), message.body().clone(), properties.into(), attempt, unsettled];
     let own = OWN_FIELDS.into_iter().map(Vec::from).zip(values);
-    Ok(own.chain(Foreign::of(message).map(Foreign::beside_own).unwrap_or_default()).collect())
+    Ok(own.chain(ForeignFields::of(message).map(ForeignFields::for_copy).unwrap_or_default()).collect())
 }
 
 /// Returns the entry that another program has written, if a command publishes its message again.
 pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
-    let Some(foreign) = message.is_copy().then(|| Foreign::of(message)).flatten() else { return Ok(None) };
+    let Some(foreign) = message.is_copy().then(|| ForeignFields::of(message)).flatten() else {
+        return Ok(None);
+    };
     let properties = json::write(&message.clone().with_headers(foreign.other_headers(message)))?;
     let (mut fields, prefix) = match foreign.is_whole {
         true => (foreign.fields.clone(), "windlass-"),
@@ -165,8 +167,8 @@ pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
 }
 
 /// Returns true if a script can take the body of a [`copy`] from the entry of the message.
-pub(super) fn has_body_in_entry(message: &Message, place: &Body) -> bool {
-    *place == Body::Standard && !message.body().is_empty() && Foreign::of(message).is_none()
+pub(super) fn has_body_in_entry(message: &Message, body_source: &Body) -> bool {
+    *body_source == Body::Standard && !message.body().is_empty() && ForeignFields::of(message).is_none()
 }
 
 /// Returns fields as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.

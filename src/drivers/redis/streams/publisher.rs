@@ -5,16 +5,16 @@ use std::time::Duration;
 use redis::{Cmd, cmd};
 use uuid::Uuid;
 
-use super::fields::Foreign;
+use super::fields::ForeignFields;
 use super::message::{self, Fields};
 use super::queue::Queue;
-use super::records::Records;
+use super::records::PublishRecords;
 use super::scripts;
 use crate::broker::{Once, Published};
 use crate::codec::queue::is_dead_letter_queue;
 use crate::drivers::redis::client::errors::Reply;
 use crate::drivers::redis::client::lua::milliseconds;
-use crate::drivers::redis::client::sender::{Addition, Sender};
+use crate::drivers::redis::client::sender::{PublishCommand, Sender};
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -26,12 +26,12 @@ const MAX_ENTRY_BYTES: usize = 1 << 30;
 pub(super) struct Publisher {
     sender: Sender,
     /// Only a cluster has them.
-    records: Option<Records>,
+    records: Option<PublishRecords>,
 }
 
 impl Publisher {
-    pub(super) fn new(limit: Option<Duration>, in_cluster: bool) -> Self {
-        Self { sender: Sender::new(limit), records: in_cluster.then(Records::new) }
+    pub(super) fn new(timeout: Option<Duration>, in_cluster: bool) -> Self {
+        Self { sender: Sender::new(timeout), records: in_cluster.then(PublishRecords::new) }
     }
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
@@ -67,8 +67,8 @@ impl Publisher {
         add.arg(once.key()).arg(once.window().as_millis().to_string());
         add.arg(fields(queue, message, restored.as_ref(), properties.as_deref())?);
         // A repeated call would report the message as a duplicate of itself.
-        let addition = Addition { key: &stream.key, command: &add, may_repeat: false };
-        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        let publish = PublishCommand { key: &stream.key, command: &add, may_repeat: false };
+        self.sender.send_once(&queue.connection, publish).await.map_err(|error| queue.explain(error))
     }
 
     /// Adds a message to the streams of all subscribers. `topic` is the queue with the name of the topic.
@@ -89,8 +89,8 @@ impl Publisher {
             add
         };
         let command = script(&[stream.delayed(), stream.key.clone(), stream.signal(), stream.owner()]);
-        let addition = Addition { key: &stream.key, command: &command, may_repeat: false };
-        match self.sender.send_with(&queue.connection, addition, false).await {
+        let publish = PublishCommand { key: &stream.key, command: &command, may_repeat: false };
+        match self.sender.send_with(&queue.connection, publish, false).await {
             // While the slot moves, each command can have only one key.
             Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["TRYAGAIN"])) => {
                 if !queue.run::<bool>("find queue", cmd("EXISTS").arg(&stream.key)).await? {
@@ -109,8 +109,8 @@ impl Publisher {
     }
 
     async fn add(&self, queue: &Queue, command: &Cmd, may_repeat: bool) -> Result<()> {
-        let addition = Addition { key: &queue.stream.key, command, may_repeat };
-        self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        let publish = PublishCommand { key: &queue.stream.key, command, may_repeat };
+        self.sender.send(&queue.connection, publish).await.map_err(|error| queue.explain(error))
     }
 }
 
@@ -137,7 +137,7 @@ fn fields<'a>(
 
 /// Returns the fields for a message from another program. A dead letter needs those of windlass, too.
 fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
-    if message.is_copy() && is_dead_letter_queue(&queue.name) && Foreign::of(message).is_some() {
+    if message.is_copy() && is_dead_letter_queue(&queue.name) && ForeignFields::of(message).is_some() {
         return message::copy(message, 1, 0).map(Some);
     }
     message::restore(message)

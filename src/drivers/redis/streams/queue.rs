@@ -13,7 +13,7 @@ use super::names::{DEFAULT_GROUP, Stream};
 use super::{LOG, scripts};
 use crate::codec::queue::{missing, taken};
 use crate::drivers::redis::client::connection::Connection;
-use crate::drivers::redis::client::errors::{Reply, is_denial, may_pass};
+use crate::drivers::redis::client::errors::{Reply, is_denial, may_be_transient};
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Body;
@@ -105,7 +105,7 @@ impl Queue {
             _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
             _ => error,
         };
-        let is_transient = may_pass(&error);
+        let is_transient = may_be_transient(&error);
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 

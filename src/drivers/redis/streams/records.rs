@@ -10,7 +10,7 @@ use super::names::Stream;
 use crate::clock::{Clock, SystemClock};
 
 /// The time for which a key is used again. It must still exist then, and `publish_in_cluster.lua` keeps it for 10 s.
-const REUSE: Duration = Duration::from_secs(5);
+const RECORD_REUSE: Duration = Duration::from_secs(5);
 
 /// A key that serves one publish at a time.
 pub(super) struct Record {
@@ -21,7 +21,7 @@ pub(super) struct Record {
 }
 
 /// The keys of confirmed publishes. Their number follows the publishes in flight, and not the rate.
-pub(super) struct Records(Mutex<Period>);
+pub(super) struct PublishRecords(Mutex<Period>);
 
 struct Period {
     start: Instant,
@@ -29,7 +29,7 @@ struct Period {
     free: HashMap<String, Vec<String>>,
 }
 
-impl Records {
+impl PublishRecords {
     pub(super) fn new() -> Self {
         Self(Mutex::new(Period { start: SystemClock.now(), free: HashMap::new() }))
     }
@@ -40,7 +40,7 @@ impl Records {
 
     pub(super) fn take(&self, stream: &Stream) -> Record {
         let (mut period, now) = (self.period(), SystemClock.now());
-        if now - period.start >= REUSE {
+        if now - period.start >= RECORD_REUSE {
             *period = Period { start: now, free: HashMap::new() };
         }
         let free = period.free.get_mut(&stream.key).and_then(Vec::pop);

@@ -21,7 +21,7 @@ use super::LOG;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::errors::Reply;
-use crate::drivers::redis::client::listener::{BLOCK, read_blocking};
+use crate::drivers::redis::client::listener::{BLOCK_TIME, read_blocking};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The most sources in one read. An entry for any of them starts a new round, whose cost grows with their number.
@@ -32,7 +32,7 @@ const MAX_SOURCES: usize = 25;
 const MIN_ROUND: Duration = Duration::from_millis(100);
 
 /// The reply of `XREAD`: each stream that has news, with the id and the fields of its next entry.
-type News = Vec<(String, Vec<(String, Value)>)>;
+type NewEntries = Vec<(String, Vec<(String, Value)>)>;
 
 /// One `XREAD`. Its result is the connection for the next.
 type Round = Shared<BoxFuture<'static, Result<Arc<Connection>>>>;
@@ -59,13 +59,13 @@ impl SharedReads {
         let with_room = reads.iter().filter(|read| read.strong_count() < MAX_SOURCES);
         let found = with_room.filter_map(Weak::upgrade).find(|read| read.slot == slot);
         found.unwrap_or_else(|| {
-            let roster = Arc::new(Roster {
+            let members = Arc::new(Members {
                 commands: Arc::clone(&self.commands),
                 key: key.to_owned(),
-                members: Mutex::default(),
+                list: Mutex::default(),
                 joined: Notify::new(),
             });
-            let read = Arc::new(SharedRead { slot, roster, round: Mutex::default() });
+            let read = Arc::new(SharedRead { slot, members, round: Mutex::default() });
             reads.push(Arc::downgrade(&read));
             read
         })
@@ -85,7 +85,7 @@ impl SharedReads {
 /// The rounds for some sources. Dropping it closes their connection.
 struct SharedRead {
     slot: Option<Slot>,
-    roster: Arc<Roster>,
+    members: Arc<Members>,
     round: Mutex<Option<Round>>,
 }
 
@@ -97,10 +97,10 @@ impl SharedRead {
             Some((round, None)) => return round.clone(),
             Some((_, Some(Ok(connection)))) => Arc::clone(connection),
             // The keys may have another server by now.
-            Some((_, Some(Err(_)))) | None => self.roster.new_connection(),
+            Some((_, Some(Err(_)))) | None => self.members.new_connection(),
         };
-        let roster = Arc::clone(&self.roster);
-        let round = async move { roster.read(connection).await.inspect_err(|_| roster.dismiss_all()) };
+        let members = Arc::clone(&self.members);
+        let round = async move { members.read(connection).await.inspect_err(|_| members.remove_all()) };
         let round = round.boxed().shared();
         // Dropping a connection can call a function of the user, so the lock is released first.
         let _previous = latest.replace(round.clone());
@@ -110,30 +110,30 @@ impl SharedRead {
 }
 
 /// The sources of one read.
-struct Roster {
+struct Members {
     commands: Arc<Connection>,
     /// Chooses the server of a cluster.
     key: String,
-    members: Mutex<Vec<Weak<Mutex<Member>>>>,
+    list: Mutex<Vec<Weak<Mutex<Member>>>>,
     joined: Notify,
 }
 
-impl Roster {
+impl Members {
     fn new_connection(&self) -> Arc<Connection> {
         self.commands.sibling(&self.key, "wait")
     }
 
     fn for_each(&self, mut visit: impl FnMut(&mut Member)) {
-        self.members.lock().retain(|member| {
+        self.list.lock().retain(|member| {
             let Some(member) = member.upgrade() else { return false };
             let mut member = member.lock();
             visit(&mut member);
-            member.standing != Standing::Dismissed
+            member.status != Status::Removed
         });
     }
 
-    fn dismiss_all(&self) {
-        self.for_each(|member| member.standing = Standing::Dismissed);
+    fn remove_all(&self) {
+        self.for_each(|member| member.status = Status::Removed);
     }
 
     /// Runs one round, and returns the connection for the next.
@@ -153,12 +153,12 @@ impl Roster {
         };
         let reply = tokio::select! {
             biased;
-            reply = read_blocking::<Option<News>>(&connection, &keys, &ids, BLOCK) => reply?,
+            reply = read_blocking::<Option<NewEntries>>(&connection, &keys, &ids, BLOCK_TIME) => reply?,
             next = replacement => return Ok(next),
         };
         match reply {
             Some(news) => news.iter().for_each(|news| self.for_each(|member| member.note(news))),
-            None => self.dismiss_all(),
+            None => self.remove_all(),
         }
         Ok(connection)
     }
@@ -181,32 +181,32 @@ impl Roster {
 struct Member {
     keys: Vec<String>,
     ids: Vec<String>,
-    standing: Standing,
+    status: Status,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Standing {
+enum Status {
     UpToDate,
     /// The next wait of the source ends at once.
-    HasNews,
+    HasEntries,
     /// No further round watches its streams.
-    Dismissed,
+    Removed,
 }
 
 impl Member {
-    fn note(&mut self, news: &News) {
-        let mut has_news = false;
+    fn note(&mut self, news: &NewEntries) {
+        let mut has_entries = false;
         for (key, id) in self.keys.iter().zip(&mut self.ids) {
             let next = news.iter().find(|(stream, _)| stream == key).and_then(|(_, entries)| entries.first());
             if let Some((next, _)) = next.filter(|(next, _)| is_after(next, id)) {
                 id.clone_from(next);
-                has_news = true;
+                has_entries = true;
             }
         }
-        if has_news {
+        if has_entries {
             // Otherwise, the rounds would walk through the backlog of a source that does not wait.
-            let is_first = self.standing == Standing::UpToDate;
-            self.standing = if is_first { Standing::HasNews } else { Standing::Dismissed };
+            let is_first = self.status == Status::UpToDate;
+            self.status = if is_first { Status::HasEntries } else { Status::Removed };
         }
     }
 }
@@ -229,27 +229,27 @@ impl Membership {
     /// Takes the ids of a later fetch. Returns false if the source must join again.
     fn renew(&self, ids: &[String]) -> bool {
         let mut member = self.member.lock();
-        if member.standing == Standing::UpToDate {
+        if member.status == Status::UpToDate {
             member.ids = ids.to_vec();
         }
-        member.standing != Standing::Dismissed
+        member.status != Status::Removed
     }
 
     /// Returns true if a wait must end.
-    fn take_news(&self) -> bool {
+    fn take_wakeup(&self) -> bool {
         let mut member = self.member.lock();
-        let has_news = member.standing != Standing::UpToDate;
-        if member.standing == Standing::HasNews {
-            member.standing = Standing::UpToDate;
+        let has_entries = member.status != Status::UpToDate;
+        if member.status == Status::HasEntries {
+            member.status = Status::UpToDate;
         }
-        has_news
+        has_entries
     }
 
-    async fn news(&self) -> Result<()> {
+    async fn wait_for_entries(&self) -> Result<()> {
         loop {
             // In the other order, a round could bring the news and be replaced in between.
             let round = self.read.round();
-            if self.take_news() {
+            if self.take_wakeup() {
                 return Ok(());
             }
             round.await?;
@@ -285,14 +285,14 @@ impl SharedListener {
         };
         let changed = async {
             loop {
-                SystemClock.sleep(BLOCK).await;
+                SystemClock.sleep(BLOCK_TIME).await;
                 if has_changed().await? {
                     return Ok(());
                 }
             }
         };
         tokio::select! {
-            news = membership.news() => news.inspect_err(|error| self.reads.note(error)),
+            news = membership.wait_for_entries() => news.inspect_err(|error| self.reads.note(error)),
             changed = changed => changed,
         }
     }
@@ -305,10 +305,10 @@ impl SharedListener {
     fn join(&self, keys: &[String; 3], ids: &[String; 3]) -> Arc<Membership> {
         self.leave();
         let read = self.reads.find(&keys[0]);
-        let member = Member { keys: keys.to_vec(), ids: ids.to_vec(), standing: Standing::UpToDate };
+        let member = Member { keys: keys.to_vec(), ids: ids.to_vec(), status: Status::UpToDate };
         let member = Arc::new(Mutex::new(member));
-        read.roster.members.lock().push(Arc::downgrade(&member));
-        read.roster.joined.notify_waiters();
+        read.members.list.lock().push(Arc::downgrade(&member));
+        read.members.joined.notify_waiters();
         let membership = Arc::new(Membership { read, member });
         *self.membership.lock() = Some(Arc::clone(&membership));
         membership

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::explain;
+use super::explain_keyed;
 use crate::broker::backend::{Change, KeyCounts, Part, RetryingKey, StorageKey, Survey, Visitor};
 use crate::drivers::redis::client::errors::optional;
 use crate::drivers::redis::streams::message::{self, Fields};
@@ -17,10 +17,10 @@ const TICKET: &[u8] = b"t ";
 
 /// The limit, the busiest keys, the milliseconds for which a message has waited although it has its turn, and the fields
 /// of a [`RetryingKey`].
-type Counted = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
+type KeyedCounts = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
 
 /// The ticket, the end of the delay, the id and the fields of a message.
-type Listed = (Bytes, Option<u64>, String, Fields);
+type ListedTicket = (Bytes, Option<u64>, String, Fields);
 
 pub(in crate::drivers::redis::streams) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
     key.text()?.strip_prefix(TICKET)
@@ -30,7 +30,7 @@ impl Queue {
     /// Adds the keys to a survey, whose oldest pending entry may only wait for its key.
     pub(in crate::drivers::redis::streams) async fn survey_keys(&self, survey: Survey) -> Result<Survey> {
         let counted = self
-            .run::<Option<Counted>>("stats", self.script(&scripts::KEYED_COUNT).arg(KeyCounts::BUSIEST))
+            .run::<Option<KeyedCounts>>("stats", self.script(&scripts::KEYED_COUNT).arg(KeyCounts::BUSIEST))
             .await;
         let Some((max_per_key, busiest, unattended, retrying)) = optional(counted)?.flatten() else {
             return Ok(survey);
@@ -63,7 +63,7 @@ impl Queue {
                     .arg(wanted)
                     .arg(Visitor::PAGE_BYTES)
                     .take();
-                let page: Vec<Listed>;
+                let page: Vec<ListedTicket>;
                 (position, page) = self.run("browse", &script).await?;
                 for (ticket, due, id, fields) in page {
                     let message = message::read(&id, fields, &self.body, &self.name);
@@ -85,6 +85,6 @@ impl Queue {
             return Ok(0);
         }
         let script = self.script(&scripts::KEYED_CHANGE).arg(change == Change::RunNow).arg(tickets).take();
-        self.run("change messages", &script).await.map_err(explain)
+        self.run("change messages", &script).await.map_err(explain_keyed)
     }
 }

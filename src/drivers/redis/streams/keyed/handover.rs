@@ -13,7 +13,7 @@ use crate::clock::{SystemClock, within};
 use crate::error::Result;
 
 /// The time for which acks wait for a fetch. None comes if the source has no room for messages, or is stopping.
-const PATIENCE: Duration = Duration::from_millis(2);
+const PIGGYBACK_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Acks that a fetch may send. Dropping them leaves that to their owner.
 pub(crate) struct Acks {
@@ -30,18 +30,18 @@ impl Acks {
 }
 
 #[derive(Default)]
-pub(crate) struct Handover {
+pub(crate) struct AckPiggyback {
     waiting: Mutex<Option<Acks>>,
     offered: Notify,
 }
 
-impl Handover {
+impl AckPiggyback {
     /// Returns the results of the acks, or `None` if the caller must send them itself.
     pub(crate) async fn offer(&self, leases: Vec<Bytes>) -> Option<Result<Vec<bool>>> {
         let (results, mut finished) = oneshot::channel();
         *self.waiting.lock() = Some(Acks { leases, results });
         self.offered.notify_waiters();
-        if let Some(finished) = within(&SystemClock, PATIENCE, &mut finished).await {
+        if let Some(finished) = within(&SystemClock, PIGGYBACK_TIMEOUT, &mut finished).await {
             return finished.ok();
         }
         drop(self.take());
