@@ -9,44 +9,29 @@
     doc = include_str!("../../docs/reference/nats.md")
 )]
 
-mod activity;
 mod api;
 mod backend;
 mod browse;
-mod changes;
 mod checks;
 mod claims;
 mod connection;
-mod delivery;
+mod domains;
 mod driver;
 mod durable;
 mod errors;
+mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod handshake;
-mod login;
 mod message;
+mod multipart;
 mod names;
 mod options;
-mod output;
-mod parts;
 mod pool;
 mod publisher;
 mod pull;
 mod queues;
-mod receiver;
-mod recheck;
-mod recipients;
-mod registry;
 mod replicas;
-mod retention;
 mod schedules;
-mod servers;
-mod settle;
-mod startup;
-mod subjects;
-mod twins;
-mod unacked;
 mod wire;
 
 #[cfg(feature = "json")]

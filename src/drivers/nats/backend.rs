@@ -1,34 +1,34 @@
 //! The methods of a broker.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 
 use super::api::Api;
-use super::connection::{self, Session};
+use super::connection::{self, Servers, Session};
 use super::driver::NatsDriver;
+use super::errors::is_unready;
+use super::exclusive::NatsRegistry;
 use super::names::{Names, check_length, check_topic};
 use super::options::Options;
 use super::pool::Pool;
 use super::publisher::Publisher;
-use super::registry::NatsRegistry;
-use super::servers::Servers;
-use super::startup::Startup;
-use super::{LOG, activity, browse, changes, queues};
+use super::{LOG, browse, queues};
 use crate::broker::backend::{
     Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, Routed, StorageKey,
     Survey, Tools, View, Visitor,
 };
 use crate::broker::{Broker, ListedQueue, Published, QueueStats};
-use crate::clock::{LONGEST_WAIT, SystemClock};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::codec::queue::check_name;
 use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
+use crate::drivers::shared::connecting::endpoint::{Endpoint, STARTUP_LIMIT};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::exclusive::{Owner, Owners};
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
-use crate::error::Result;
+use crate::error::{Chain, Escaped, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
 
@@ -248,7 +248,7 @@ impl Tools for Nats {
         Some(Box::pin(async move {
             let count = || async {
                 let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-                activity::survey(Api { session: &session, operation: "stats" }, &names).await
+                browse::survey(Api { session: &session, operation: "stats" }, &names).await
             };
             self.startup.if_first(count).await
         }))
@@ -262,7 +262,7 @@ impl Tools for Nats {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let (operation, session) = ("change messages", self.connection.get().await?);
-            changes::change_messages(
+            browse::change_messages(
                 Api { session: &session, operation },
                 &Names::new(operation, queue, options)?,
                 change,
@@ -284,5 +284,59 @@ impl Tools for Nats {
 
     fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move { Names::new("find queue", queue, options).map(|names| names.dead_letters) })
+    }
+}
+
+// JOINED: Repeats the first calls of a broker whose server answers before its JetStream is ready.
+// JOINED:
+// JOINED: A cluster accepts connections before it has elected its leaders. A check while connecting would need another
+// JOINED: permission, so the calls wait instead.
+
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The time between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct Startup {
+    /// The end of `startup_timeout_ms`. `None` stands for no limit.
+    end: Option<Instant>,
+    /// The time of the first call that JetStream has served.
+    served_at: OnceLock<Instant>,
+}
+
+impl Startup {
+    pub(super) fn begin(endpoint: &Endpoint) -> Self {
+        let timeout =
+            Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|timeout| !timeout.is_zero());
+        Self { end: timeout.map(|timeout| after(SystemClock.now(), timeout)), served_at: OnceLock::new() }
+    }
+
+    /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own time limit applies.
+    pub(super) async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
+    }
+
+    /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has its own election.
+    pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        let mut next_warning = SystemClock.now();
+        loop {
+            let error = match call().await {
+                Err(error) if is_unready(&error) && !self.is_over() => error,
+                result => return result.inspect(|_| _ = self.served_at.set(SystemClock.now())),
+            };
+            if next_warning <= SystemClock.now() {
+                next_warning = after(SystemClock.now(), WARNING_INTERVAL);
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "JetStream is not ready; retrying"
+                );
+            }
+            SystemClock.sleep(STARTUP_RETRY_DELAY).await;
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        let end = self.end.or_else(|| self.served_at.get().map(|time| after(*time, STARTUP_LIMIT)));
+        end.is_some_and(|end| end <= SystemClock.now())
     }
 }

@@ -8,12 +8,14 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Consumer, Stored};
+use super::connection::REPLY_TIMEOUT;
 use super::message::{self, Location};
 use super::names::{self, CLAIM_CONSUMER, DEFAULT_GROUP, Names, redrive_queue};
-use super::queues::Queue;
-use super::unacked::Unacked;
-use super::{changes, checks, parts};
-use crate::broker::backend::{Part, Reach, Visitor};
+use super::queues::{Queue, check_deletion, is_private};
+use super::{checks, multipart};
+use crate::broker::backend::{
+    Change, Part, Presence, Reach, Remark, Retries, StorageKey, Survey, Totals, Visitor,
+};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -201,7 +203,7 @@ impl Reader<'_> {
                 if message::is_marker(&frame) {
                     continue;
                 }
-                let (found, _) = parts::read(api, frame, &location, 1).await?;
+                let (found, _) = multipart::read(api, frame, &location, 1).await?;
                 let found = if state == MessageState::Scheduled {
                     message::unscheduled(found)
                 } else {
@@ -209,7 +211,7 @@ impl Reader<'_> {
                 };
                 visitor.visit_at(
                     found,
-                    changes::storage_key(main, names, location.sequence, state == MessageState::Delivered),
+                    storage_key(main, names, location.sequence, state == MessageState::Delivered),
                 );
             }
             if is_last {
@@ -257,4 +259,270 @@ async fn read(
         width = ((found.len() - before) * 2).min(MAX_BYTES / largest).clamp(1, MAX_REQUESTS);
     }
     Ok(found)
+}
+
+// JOINED: Finds the consumers of a queue, and their progress.
+
+/// The time within which a process replaces a pull that has expired.
+const PULL_GAP: Duration = Duration::from_millis(200);
+
+/// After this time without a delivery or a renewal, a long lease leaves open if any message runs.
+const LONG_SILENCE: Duration = Duration::from_secs(45);
+
+pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
+    let (mut main, mut redriven) = Queue::inspect(api, names).await?;
+    if main.consumer.num_ack_pending > 0 && Unacked::of(&main.consumer) == Unacked::Abandoned {
+        SystemClock.sleep(PULL_GAP).await;
+        (main, redriven) = Queue::inspect(api, names).await?;
+    }
+    let queues = Vec::from_iter(redriven.iter().chain([&main]));
+    let mut survey = Survey::from(count(api, names, &main, redriven.as_ref()).await?);
+    let mut times = Vec::new();
+    for queue in queues.iter().filter(|queue| queue.consumer.num_ack_pending > 0) {
+        let unacked = Unacked::of(&queue.consumer);
+        classify(&mut survey, unacked, queue.consumer.num_ack_pending);
+        if unacked != Unacked::Delayed {
+            times.extend(oldest_unacked(api, queue).await?);
+        }
+    }
+    Ok(Survey {
+        presence: presence(&queues),
+        oldest_other: age_of_earliest(times),
+        totals: totals(&queues),
+        remark: exhausted(&main),
+        // The queue of a subscriber is only a consumer, in the stream of its topic.
+        no_deletion: check_deletion(&main.stream)
+            .err()
+            .filter(|_| main.stream.name == names::stream(&names.queue)),
+        ..survey
+    })
+}
+
+/// Moves unacked messages to the number to which they belong.
+fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
+    let Survey { stats, estimates, hides_retries, .. } = survey;
+    // Dead letters all count as ready.
+    let Some(in_flight) = &mut stats.in_flight else { return };
+    match unacked {
+        Unacked::Mixed => {
+            estimates.in_flight = true;
+            estimates.delayed = true;
+        }
+        Unacked::Delayed => {
+            *in_flight -= count;
+            *stats.delayed.get_or_insert(0) += count;
+        }
+        Unacked::Abandoned => {
+            *in_flight -= count;
+            stats.ready += count;
+            estimates.ready = true;
+            estimates.delayed = true;
+        }
+    }
+    // Only a running consumer shows when a retry is due.
+    *hides_retries |= unacked != Unacked::Abandoned;
+}
+
+/// Finds the messages of a work queue that its only consumer no longer counts.
+fn exhausted(Queue { stream, consumer }: &Queue) -> Option<Remark> {
+    let may_strand =
+        stream.is_work_queue() && stream.content.consumer_count == 1 && consumer.config.max_deliver > 0;
+    // The two replies are a moment apart, so only those of a resting queue can be compared.
+    let is_resting =
+        consumer.num_pending + consumer.num_ack_pending == 0 && Unacked::of(consumer) != Unacked::Mixed;
+    let count = stream.content.messages.unsigned_abs();
+    (may_strand && is_resting && !stream.allow_msg_schedules && count > 0).then(|| {
+        Remark::Other(format!(
+            "{count} undeliverable messages remain in the stream, because they reached `max_deliver` or do \
+             not match any consumer's filter; read them with `nats stream view`"
+        ))
+    })
+}
+
+fn presence(queues: &[&Queue]) -> Presence {
+    if queues.iter().any(|queue| queue.consumer.num_waiting > 0) {
+        return Presence::Present;
+    }
+    // A busy consumer has no open pull, and one that was just killed looks the same.
+    if queues.iter().any(|queue| queue.consumer.paused || may_hold_messages(&queue.consumer)) {
+        return Presence::Unknown;
+    }
+    if queues.iter().any(|queue| queue.consumer.num_ack_pending > 0) {
+        Presence::Absent
+    } else {
+        Presence::Silent
+    }
+}
+
+fn may_hold_messages(consumer: &Consumer) -> bool {
+    consumer.num_ack_pending > 0 && Unacked::of(consumer) == Unacked::Mixed
+}
+
+/// Returns `None` if a lack of acks may only mean that retries wait.
+fn totals(queues: &[&Queue]) -> Option<Totals> {
+    let mut totals = Totals::new(0, Retries::Uncounted);
+    for Queue { stream, consumer } in queues {
+        let is_silent = consumer.since(consumer.delivered.last_active).is_none_or(|time| time > LONG_SILENCE);
+        if may_hold_messages(consumer) && is_silent && consumer.num_pending == 0 {
+            return None;
+        }
+        totals.settled += consumer.delivered.consumer_seq.saturating_sub(consumer.num_ack_pending);
+        *totals.published.get_or_insert(0) += stream.content.last_seq;
+        totals.quiet_for =
+            totals.quiet_for.into_iter().chain(consumer.since(consumer.ack_floor.last_active)).min();
+    }
+    Some(totals)
+}
+
+async fn oldest_unacked(
+    api: Api<'_>,
+    queue @ Queue { stream, consumer }: &Queue,
+) -> Result<Option<SystemTime>> {
+    // Before its first ack, a consumer does not show its start.
+    if consumer.ack_floor.consumer_seq == 0
+        && !stream.is_work_queue()
+        && consumer.config.deliver_policy != "all"
+    {
+        return Ok(None);
+    }
+    match page(api, queue, consumer.ack_floor.stream_seq + 1, 1).await {
+        Err(error) if error.kind() == ErrorKind::Refused => Ok(None),
+        first => Ok(first?.first().and_then(Stored::arrived_at)),
+    }
+}
+
+// JOINED: Finds out what has become of the unacked messages of a consumer. Does no I/O.
+// JOINED:
+// JOINED: The server counts running messages, waiting retries and those of a killed process as one number. But a process that holds
+// JOINED: a message renews it within its lease, and the server shows the time of the last delivery or renewal.
+
+/// The time that the server gets to deliver a message again after its lease.
+const MARGIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Unacked {
+    /// Some may be in flight.
+    Mixed,
+    /// No process holds one, and an open pull gets none. So all wait for a retry.
+    Delayed,
+    /// No process holds one or asks for one. The next pull gets those that are due.
+    Abandoned,
+}
+
+impl Unacked {
+    pub(super) fn of(consumer: &Consumer) -> Self {
+        let backoff = consumer.config.backoff.iter().map(|nanos| Duration::from_nanos(nanos.unsigned_abs()));
+        let lease = backoff.fold(consumer.config.lease(), Duration::max);
+        match consumer.since(consumer.delivered.last_active) {
+            Some(silence) if silence > lease + MARGIN && !consumer.paused => {
+                if consumer.num_waiting > 0 {
+                    Self::Delayed
+                } else {
+                    Self::Abandoned
+                }
+            }
+            _ => Self::Mixed,
+        }
+    }
+
+    /// Returns the list to which the messages belong.
+    pub(super) fn part(self) -> Part {
+        match self {
+            Self::Mixed => Part::InFlight,
+            Self::Delayed => Part::Delayed,
+            Self::Abandoned => Part::Ready,
+        }
+    }
+}
+
+impl Consumer {
+    /// Returns the age of a time by the clock of the server.
+    pub(super) fn since(&self, time: Option<SystemTime>) -> Option<Duration> {
+        Some(self.ts?.duration_since(time?).unwrap_or_default())
+    }
+}
+
+// JOINED: Deletes waiting messages and ends their delays, without a delivery.
+
+/// The number of messages that are changed at once.
+const MAX_CONCURRENT_CHANGES: usize = 16;
+
+/// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
+pub(super) fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
+    match i64::try_from(sequence) {
+        Ok(sequence) if is_private(&queue.stream, &names.group) => {
+            StorageKey::Number(if is_delivered { -sequence } else { sequence })
+        }
+        _ => StorageKey::Fixed(
+            "windlass does not modify a stream that another application or consumer may use; use the `nats \
+             stream` commands instead",
+        ),
+    }
+}
+
+pub(super) async fn change_messages(
+    api: Api<'_>,
+    names: &Names,
+    change: Change,
+    keys: &[StorageKey],
+) -> Result<u64> {
+    let queue = &Queue::get(api, &names.queue, &names.group).await?;
+    let keys = keys.iter().filter_map(StorageKey::number);
+    let changes = Vec::from_iter(keys.map(|key| Box::pin(change_message(api, names, queue, change, key))));
+    stream::iter(changes)
+        .buffered(MAX_CONCURRENT_CHANGES)
+        .try_fold(0, async |sum, is_changed| Ok(sum + u64::from(is_changed)))
+        .await
+}
+
+async fn change_message(
+    api: Api<'_>,
+    names: &Names,
+    queue: &Queue,
+    change: Change,
+    key: i64,
+) -> Result<bool> {
+    let sequence = key.unsigned_abs();
+    let stream = &*queue.stream.name;
+    let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
+    let Some(stored) = found else { return Ok(false) };
+    let is_delayed = stored.subject != names::subject(stream);
+    if key < 0 && change == Change::RunNow {
+        return end_retry_delay(api, queue, sequence).await;
+    }
+    let is_taken_since = key > 0 && sequence <= queue.consumer.delivered.stream_seq;
+    if !is_delayed && (change == Change::RunNow || is_taken_since) {
+        return Ok(false);
+    }
+    let location = Location { queue: &names.queue, stream, sequence };
+    let (found, parts) = multipart::read(api, Stored::into_frame(stored), &location, 1).await?;
+    if change == Change::RunNow {
+        // If the delay ends between this copy and the deletion, the message arrives twice.
+        multipart::store_copy(api, stream, &message::unscheduled(found), None).await?;
+    }
+    let is_deleted = api.delete_message(stream, sequence).await?;
+    multipart::delete(api, stream, &parts).await;
+    Ok(is_deleted || change == Change::RunNow)
+}
+
+/// Sends a nak without a delay, unless a consumer may have the message by now.
+async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, sequence: u64) -> Result<bool> {
+    if Unacked::of(consumer) == Unacked::Mixed {
+        return Ok(false);
+    }
+    // The server finds the message by its sequence. The number of the delivery must only be a recent one.
+    let subject = format!(
+        "$JS.ACK.{}.{}.1.{sequence}.{}.0.0",
+        stream.name, consumer.name, consumer.delivered.consumer_seq
+    );
+    let reply = api.session.send(api.operation, subject.into(), b"", "-NAK").get();
+    let reply = api.session.await_reply(REPLY_TIMEOUT, reply).await;
+    reply
+        .ok_or_else(|| {
+            api.error(
+                ErrorKind::Timeout,
+                "the JetStream consumer has no leader, or did not respond; try again",
+            )
+        })?
+        .map(|_| true)
 }

@@ -2,30 +2,43 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::mem::{swap, take};
+use std::net::IpAddr;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use nkeys::KeyPair;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
-use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc, oneshot};
+use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
 
 use super::LOG;
 use super::errors::{denied, denied_subject, io_error, no_responders, server_error, socket_closed};
-use super::handshake::{Opened, REPLIES, Server, ServerInfo};
-use super::options::{LOCAL_API, Options};
-use super::output::Output;
-use super::servers::Servers;
-use super::wire::{self, Frame, Operation};
+use super::options::{DEFAULT_PORT, LOCAL_API, Options};
+use super::wire::{self, Frame, Operation, Output};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::shared::connecting::dialer::Watch;
+use crate::drivers::shared::connecting::dialer::{Dialer, Watch, combine};
 use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
+use crate::error::text::Charset;
 use crate::error::{Error, ErrorKind, Escaped, Result};
-use crate::network::socket::Socket;
+use crate::network::connection::{Credentials, Tls};
+use crate::network::small_file;
+use crate::network::socket::{self, Socket};
+use crate::network::tls::{Encryption, Trust};
+use crate::network::url::{Address, Host, invalid};
 
 /// The time limit for one reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -413,5 +426,369 @@ impl Shared {
             Operation::Ok => {}
         }
         Ok(())
+    }
+}
+
+// JOINED: Chooses a server: among those of the URL, and those that their cluster has announced.
+
+/// The time limit for connecting to one server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after which the next server is tried beside a silent one. It is shorter for announced servers, because a
+/// client outside the network of the cluster reaches none of them.
+const LISTED_HEAD_START: Duration = Duration::from_secs(1);
+const ANNOUNCED_HEAD_START: Duration = Duration::from_millis(250);
+
+const MAX_ANNOUNCED: usize = 32;
+
+/// The state that all connections of one broker share.
+pub(super) struct Servers {
+    pub(super) options: Arc<Options>,
+    pub(super) dialer: Arc<Dialer>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The servers of the last announcement that are not in the URL.
+    announced: Vec<Server>,
+    /// The servers that are tried last, in this order.
+    avoided: Vec<Address>,
+}
+
+impl Servers {
+    pub(super) fn new(options: Options, dialer: Arc<Dialer>) -> Arc<Self> {
+        Arc::new(Self { options: Arc::new(options), dialer, known: Mutex::default() })
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock()
+    }
+
+    /// Connects to the first server that answers.
+    pub(super) async fn connect(&self) -> Result<Opened> {
+        let auth = &ClientAuth::load(&self.options).await?;
+        let candidates = self.candidates();
+        let (mut untried, mut attempts, mut errors) =
+            (candidates.iter(), FuturesUnordered::new(), Vec::new());
+        loop {
+            let next = untried.next();
+            attempts.extend(next.map(|server| async move {
+                let opening = Box::pin(handshake(&self.options, auth, server));
+                let opened = within(&SystemClock, CONNECT_TIMEOUT, opening).await;
+                (&server.address, opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect"))))
+            }));
+            let is_listed = next.is_none_or(|server| self.options.hosts.contains(&server.address));
+            let head_start = if is_listed { LISTED_HEAD_START } else { ANNOUNCED_HEAD_START };
+            match within(&SystemClock, head_start, attempts.next()).await {
+                Some(Some((_, Ok(opened)))) => {
+                    self.learn(&opened.info.connect_urls, &opened.server, opened.is_info_encrypted);
+                    return Ok(opened);
+                }
+                Some(Some((address, Err(error)))) => errors.push((address, error)),
+                Some(None) => return Err(combine(&errors)),
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the servers of the URL in their order, and then the announced ones in a random order.
+    fn candidates(&self) -> Vec<Server> {
+        let known = self.known();
+        let mut announced = known.announced.clone();
+        fastrand::shuffle(&mut announced);
+        let listed = self.options.hosts.iter().map(|host| Server { address: host.clone(), tls_name: None });
+        let mut all: Vec<_> = listed.chain(announced).collect();
+        all.sort_by_key(|server| known.avoided.iter().position(|address| *address == server.address));
+        all
+    }
+
+    /// Replaces the announced servers with those that `origin` has named.
+    pub(super) fn learn(&self, addresses: &[String], origin: &Server, is_encrypted: bool) {
+        if addresses.is_empty() || self.options.ignores_discovered {
+            return;
+        }
+        let hosts = addresses.iter().filter_map(|text| Host::parse(text).ok());
+        let announced = hosts
+            .map(|host| host.address(DEFAULT_PORT))
+            .filter(|address| !self.options.hosts.contains(address))
+            .map(|address| Server { tls_name: tls_name(&address, origin, is_encrypted), address });
+        self.known().announced = announced.take(MAX_ANNOUNCED).collect();
+    }
+
+    /// Tries this server last from now on. Returns false if there is no other one.
+    pub(super) fn avoid(&self, address: &Address) -> bool {
+        let others: Vec<_> = self
+            .candidates()
+            .into_iter()
+            .map(|server| server.address)
+            .filter(|other| other != address)
+            .collect();
+        let avoided = &mut self.known().avoided;
+        avoided.retain(|known| others.contains(known));
+        avoided.push(address.clone());
+        !others.is_empty()
+    }
+}
+
+/// Returns the name for the certificate of an announced server, if the connection to `origin` is encrypted.
+///
+/// Servers usually announce IP addresses, which their certificates lack. And a name from before the encryption may be
+/// forged. In both cases, the server must have the name of `origin`.
+fn tls_name(address: &Address, origin: &Server, is_encrypted: bool) -> Option<String> {
+    let (trusted, is_ip) = (origin.tls_name.as_ref()?, |name: &str| name.parse::<IpAddr>().is_ok());
+    let has_own_name = is_encrypted && (!is_ip(&address.name) || is_ip(trusted));
+    Some(if has_own_name { &address.name } else { trusted }.clone())
+}
+
+// JOINED: Opens a socket to one server: reads its greeting, starts TLS, logs in, and subscribes to replies.
+
+/// The number of the subscription that receives all replies.
+pub(super) const REPLIES: u64 = 0;
+
+/// The number of pings that end the handshake. A second greeting comes between their answers.
+const PINGS: usize = 2;
+
+/// The greeting of a server.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ServerInfo {
+    version: String,
+    /// The limit for the headers and the body of a message together.
+    pub(super) max_payload: usize,
+    /// The domain of JetStream, if the server has one.
+    pub(super) domain: String,
+    tls_required: bool,
+    tls_available: bool,
+    nonce: String,
+    /// The name of the cluster. Empty for a single server.
+    pub(super) cluster: String,
+    /// The addresses of the servers of the cluster.
+    pub(super) connect_urls: Vec<String>,
+    /// True if the server is about to stop.
+    #[serde(rename = "ldm")]
+    pub(super) is_lame_duck: bool,
+}
+
+impl ServerInfo {
+    /// Returns true if the server has this version, or a later one.
+    pub(super) fn is_at_least(&self, version: [u32; 3]) -> bool {
+        self.version.split(['.', '-']).take(3).map(|number| number.parse().unwrap_or(0)).ge(version)
+    }
+
+    pub(super) fn read(json: &[u8]) -> Result<Self> {
+        serde_json::from_slice(json).map_err(|_| wire::not_nats())
+    }
+}
+
+#[derive(Serialize)]
+struct Connect<'a> {
+    name: &'a str,
+    lang: &'static str,
+    version: &'static str,
+    /// With 1, the server sends more greetings: for a lower `max_payload` of the account, and when its cluster changes.
+    protocol: u8,
+    verbose: bool,
+    headers: bool,
+    no_responders: bool,
+    #[serde(flatten)]
+    login: Login,
+}
+
+/// A server to connect to.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) address: Address,
+    /// If set, the connection is encrypted, and the certificate has this name unless `tls_server_name` is set.
+    pub(super) tls_name: Option<String>,
+}
+
+/// The current login and certificates. Load them for each connect, because they are replaced.
+pub(super) struct ClientAuth {
+    login: Login,
+    encryption: Option<Encryption>,
+}
+
+impl ClientAuth {
+    pub(super) async fn load(options: &Options) -> Result<Self> {
+        let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
+        let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
+        Ok(Self { login: Login::load(options).await?, encryption })
+    }
+
+    async fn encrypt(&self, socket: Socket, name: &str) -> Result<Socket> {
+        let default = || Encryption::load(&Tls::default(), Trust::FileAndSystem);
+        let encryption = self.encryption.clone().map_or_else(default, Ok)?;
+        let name = encryption.server_name(name)?;
+        Ok(Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(io_error)?))
+    }
+}
+
+/// A connection that is logged in.
+pub(super) struct Opened {
+    pub(super) socket: Socket,
+    /// The bytes that have arrived after the handshake.
+    pub(super) input: BytesMut,
+    /// Has a certified name if the connection is encrypted.
+    pub(super) server: Server,
+    pub(super) info: ServerInfo,
+    /// True if `info` has arrived through TLS.
+    pub(super) is_info_encrypted: bool,
+    /// The start of the subjects for replies.
+    pub(super) inbox: String,
+}
+
+/// Connects. The caller sets the time limit.
+pub(super) async fn handshake(options: &Options, auth: &ClientAuth, server: &Server) -> Result<Opened> {
+    let name = server.tls_name.as_ref().unwrap_or(&server.address.name);
+    let mut socket = socket::open(&server.address, None).await?;
+    if options.tls_first {
+        socket = auth.encrypt(socket, name).await?;
+    }
+    let mut input = BytesMut::new();
+    let Operation::Info(json) = next_operation(&mut socket, &mut input).await? else {
+        return Err(wire::not_nats());
+    };
+    let (mut info, mut is_info_encrypted) = (ServerInfo::read(&json)?, options.tls_first);
+    let is_encrypted = auth.encryption.is_some() || server.tls_name.is_some() || info.tls_required;
+    if is_encrypted && !options.tls_first {
+        if !info.tls_required && !info.tls_available {
+            let text = "the server does not offer TLS; enable it on the server, or remove the TLS settings";
+            return Err(Error::new(ErrorKind::Disconnected, "connect")
+                .with_message(text)
+                .with_transient(false));
+        }
+        socket = auth.encrypt(socket, name).await?;
+        // Bytes that arrived before the encryption must not count as a part of it.
+        input.clear();
+    }
+    let inbox = format!("{}.{}", options.inbox_prefix, Uuid::new_v4().simple());
+    let login = auth.login.clone().sign(&info.nonce)?;
+    let sent = connect_operations(&options.connection_name, login, &inbox)?.write_to(&mut socket).await;
+    // Reads even after an error, because a server that has closed the socket may have sent its reason.
+    let mut pongs = 0;
+    while pongs < PINGS {
+        match next_operation(&mut socket, &mut input).await? {
+            Operation::Pong => pongs += 1,
+            Operation::Ping => write_and_flush(&mut socket, wire::PONG).await.map_err(io_error)?,
+            Operation::Info(json) => (info, is_info_encrypted) = (ServerInfo::read(&json)?, is_encrypted),
+            _ => {}
+        }
+    }
+    let server = Server { address: server.address.clone(), tls_name: is_encrypted.then(|| name.clone()) };
+    sent.map(|()| Opened { socket, input, server, info, is_info_encrypted, inbox }).map_err(io_error)
+}
+
+/// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
+fn connect_operations(name: &str, login: Login, inbox: &str) -> Result<Output> {
+    let connect = Connect {
+        name,
+        lang: "rust",
+        version: env!("CARGO_PKG_VERSION"),
+        protocol: 1,
+        verbose: false,
+        headers: true,
+        no_responders: true,
+        login,
+    };
+    let json = serde_json::to_string(&connect);
+    let json = json.map_err(|error| Error::new(ErrorKind::Other, "connect").with_source(error))?;
+    let mut output = Output::default();
+    output.put(format!("CONNECT {json}\r\n").as_bytes());
+    wire::subscribe(&mut output, &format!("{inbox}.*"), REPLIES);
+    output.put(&wire::PING.repeat(PINGS));
+    Ok(output)
+}
+
+async fn write_and_flush(socket: &mut Socket, bytes: &[u8]) -> io::Result<()> {
+    socket.write_all(bytes).await?;
+    socket.flush().await
+}
+
+async fn next_operation(socket: &mut Socket, input: &mut BytesMut) -> Result<Operation> {
+    loop {
+        match wire::read(input)? {
+            Some(Operation::Error(text)) => return Err(server_error(&text)),
+            Some(operation) => return Ok(operation),
+            None if socket.read_buf(input).await.map_err(io_error)? == 0 => return Err(socket_closed()),
+            None => {}
+        }
+    }
+}
+
+// JOINED: The fields with which a client logs in: a password, a token, or the signature of a credentials file.
+
+/// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
+#[derive(Clone, Default, Serialize)]
+pub(super) struct Login {
+    user: String,
+    pass: String,
+    auth_token: String,
+    jwt: String,
+    nkey: String,
+    sig: String,
+    #[serde(skip)]
+    key: Option<KeyPair>,
+}
+
+impl Login {
+    /// Reads the current login. Call it for each connect.
+    pub(super) async fn load(options: &Options) -> Result<Self> {
+        let login = options.creds.as_deref().map(read_creds).transpose()?.unwrap_or_default();
+        Ok(match options.endpoint.login().await? {
+            Credentials { user: Some(user), password: Some(pass) } => Self { user, pass, ..login },
+            // Other clients of NATS take a single word before the host for a token, too.
+            Credentials { user, password } => {
+                Self { auth_token: password.or(user).unwrap_or_default(), ..login }
+            }
+        })
+    }
+
+    /// Signs the challenge of the server, if there is a key.
+    pub(super) fn sign(mut self, nonce: &str) -> Result<Self> {
+        if let Some(key) = &self.key {
+            let signature = key.sign(nonce.as_bytes()).map_err(|_| {
+                invalid(
+                    "failed to sign the login request with the key in the `creds` file; create the file \
+                     again with `nsc generate creds`",
+                )
+            })?;
+            self.sig = URL_SAFE_NO_PAD.encode(signature);
+        }
+        Ok(self)
+    }
+}
+
+/// Reads a JWT and the seed of its key, or only a seed. No error has the path or the content, which could be secret.
+fn read_creds(file: &Path) -> Result<Login> {
+    let text = small_file::read_text(file, Charset::UTF_8);
+    let text = text.map_err(|error| invalid("cannot read the `creds` file").with_source(error))?;
+    let lines = || text.lines().map(str::trim);
+    let key = lines().filter(|line| line.starts_with("SU")).find_map(|seed| KeyPair::from_seed(seed).ok());
+    let key = key.ok_or_else(|| {
+        invalid(
+            "the `creds` file does not contain a user NKey seed; create the file with `nsc generate creds`",
+        )
+    })?;
+    // A JWT starts with a JSON object in Base64.
+    Ok(match lines().find(|line| line.starts_with("eyJ")) {
+        Some(jwt) => Login { jwt: jwt.into(), key: Some(key), ..Login::default() },
+        None => Login { nkey: key.public_key(), key: Some(key), ..Login::default() },
+    })
+}
+
+#[test]
+fn an_announced_server_has_its_own_name_only_if_that_can_be_trusted() {
+    let address = |name: &str| Address { name: name.into(), port: DEFAULT_PORT };
+    for (announced, origin, is_encrypted, expected) in [
+        ("b.test", None, false, None),
+        ("b.test", Some("a.test"), true, Some("b.test")),
+        ("b.test", Some("a.test"), false, Some("a.test")),
+        ("10.0.0.2", Some("a.test"), true, Some("a.test")),
+        ("10.0.0.2", Some("10.0.0.1"), true, Some("10.0.0.2")),
+        ("10.0.0.2", Some("10.0.0.1"), false, Some("10.0.0.1")),
+    ] {
+        let origin = Server { address: address("origin"), tls_name: origin.map(Into::into) };
+        assert_eq!(tls_name(&address(announced), &origin, is_encrypted).as_deref(), expected);
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::delivery::AckMetadata;
+use super::durable::AckMetadata;
 use super::message::{self, HeaderBlock, Location};
 use super::names;
 use super::options::Options;

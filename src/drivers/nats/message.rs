@@ -22,7 +22,7 @@ const STREAM: &str = "windlass-stream";
 const SUBJECT: &str = "windlass-subject";
 const GROUP: &str = "windlass-group";
 
-/// The header with the sequences of the [parts](super::parts) of a large copy.
+/// The header with the sequences of the [parts](super::multipart) of a large copy.
 pub(super) const PARTS: &str = "windlass-parts";
 
 /// The header with which the server recognizes duplicates.

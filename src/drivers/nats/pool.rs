@@ -12,9 +12,8 @@ use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 
 use super::LOG;
-use super::connection::{self, Session};
+use super::connection::{self, Servers, Session};
 use super::pull::Budget;
-use super::servers::Servers;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};

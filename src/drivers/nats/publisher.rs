@@ -1,34 +1,34 @@
 //! Publishes messages: now, after a delay, with a key, to a subject, or again after they were dead-lettered.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use super::api::{Api, ELECTION_PAUSE, PubAck, Stream};
+use super::claims::{self, OWNER_CHECK_TIMEOUT, first_owned_sequence, live_reader};
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, reserved_key, unready};
+use super::exclusive::NatsRegistry;
 use super::message::{self, HeaderBlock, SCHEDULE, SCHEDULE_TARGET};
-use super::names::{self, Names, redrive_queue};
+use super::names::{self, CLAIM_CONSUMER, Names, redrive_queue};
 use super::queues::is_private;
-use super::recipients::DropDetector;
-use super::registry::NatsRegistry;
-use super::subjects::{SubjectCache, matches};
-use super::{claims, parts};
+use super::{LOG, multipart};
 use crate::broker::{Once, Published};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::codec::queue::missing;
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::exclusive::Owners;
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::line::{Line, Ticket};
 use crate::drivers::shared::publishing::window::Window;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -216,7 +216,7 @@ impl Publisher {
         let (stream, unroutable) = (&*stream, |_| missing("publish", &queue));
         let target = Target { stream, subject: names::subject(stream).into(), unroutable: &unroutable };
         let copy = |session: Arc<Session>| async move {
-            parts::store_copy(api(&session), stream, message, group).await
+            multipart::store_copy(api(&session), stream, message, group).await
         };
         self.send(&target, message, no_check, copy).await
     }
@@ -430,9 +430,141 @@ fn found_no_stream(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || Refusal::is(error, &[Refusal::OTHER_STREAM])
 }
 
+// JOINED: Finds out whether a stream takes a subject.
+
+/// The subjects of the streams that were asked for so far.
+#[derive(Default)]
+pub(super) struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
+
+impl SubjectCache {
+    fn known(&self) -> MutexGuard<'_, HashMap<String, Vec<String>>> {
+        self.0.lock()
+    }
+
+    /// Asks the server before it returns false. Returns true for a user who may not ask.
+    pub(super) async fn takes(&self, api: Api<'_>, stream: &str, subject: &str) -> Result<bool> {
+        let any = |patterns: &Vec<String>| patterns.iter().any(|pattern| matches(pattern, subject));
+        if self.known().get(stream).is_some_and(any) {
+            return Ok(true);
+        }
+        let patterns = match api.stream(stream).await {
+            Ok(Some(found)) => found.subjects,
+            Ok(None) => return Ok(false),
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => vec![">".into()],
+            Err(error) => return Err(error),
+        };
+        let takes = any(&patterns);
+        self.known().insert(stream.into(), patterns);
+        Ok(takes)
+    }
+}
+
+pub(super) fn matches(pattern: &str, subject: &str) -> bool {
+    let mut words = subject.split('.');
+    for wanted in pattern.split('.') {
+        match words.next() {
+            Some(_) if wanted == ">" => return true,
+            Some(word) if wanted == "*" || wanted == word => {}
+            _ => return false,
+        }
+    }
+    words.next().is_none()
+}
+
+// JOINED: Finds out if a claimed queue has dropped a message that it has confirmed.
+// JOINED:
+// JOINED: The stream of a crashed owner confirms each message, and drops it. The evidence outlasts each check: a new owner
+// JOINED: records where its messages begin, and a sweep keeps the stream for the [`OWNER_CHECK_TIMEOUT`] after its last confirmation.
+
+/// The time for which a publisher assumes that an owner is still there.
+const OWNER_CHECK_TTL: Duration = Duration::from_secs(1);
+
+/// The time after which a publisher forgets a queue.
+const ENTRY_TTL: Duration = Duration::from_secs(60);
+
+/// The claimed queues to which a connection has published.
+#[derive(Default)]
+pub(super) struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
+
+#[derive(Default)]
+struct OwnerChecks {
+    /// For each stream, the start of its last check, and the sequences that it has dropped.
+    checks: HashMap<String, (Instant, Range<u64>)>,
+    has_warned: bool,
+}
+
+impl DropDetector {
+    /// Returns true if a stream has dropped the message that it has just confirmed. Returns false if that is unknown.
+    pub(super) async fn has_dropped(&self, api: Api<'_>, stream: &str, sequence: u64) -> bool {
+        let confirmed_at = SystemClock.now();
+        let check = async {
+            // Concurrent publishes share one check.
+            let mut state = self.0.lock().await;
+            let now = SystemClock.now();
+            match state.checks.get(stream) {
+                Some((at, dropped)) if confirmed_at <= *at => return dropped.contains(&sequence),
+                Some((at, dropped)) if now < after(*at, OWNER_CHECK_TTL) && !dropped.contains(&sequence) => {
+                    return false;
+                }
+                _ => state.checks.retain(|_, (at, _)| now < after(*at, ENTRY_TTL)),
+            }
+            // This result stays if the check fails, so that not each message waits for another one.
+            state.checks.insert(stream.to_owned(), (now, 0..0));
+            let found = find_dropped(api, stream).await;
+            let Ok(dropped) = found.inspect_err(|error| state.report(stream, error)) else { return false };
+            state.checks.insert(stream.to_owned(), (now, dropped.clone()));
+            dropped.contains(&sequence)
+        };
+        within(&SystemClock, OWNER_CHECK_TIMEOUT, check).await.unwrap_or(false)
+    }
+}
+
+impl OwnerChecks {
+    fn report(&mut self, stream: &str, error: &Error) {
+        let (warns, error) = (error.is_for_missing_permission() && !self.has_warned, Chain(error));
+        if warns {
+            self.has_warned = true;
+            tracing::warn!(
+                target: LOG,
+                stream,
+                error = %Escaped(&error),
+                "messages published to this exclusive queue may be lost if its consumer crashes, because the \
+                 publisher lacks the permission to check on that consumer; grant the permission that the error \
+                 names"
+            );
+        } else {
+            tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");
+        }
+    }
+}
+
+/// Returns the sequences that reach no owner. Those of a deleted stream are not among them, because its owner can have
+/// handled the messages before it closed.
+async fn find_dropped(api: Api<'_>, stream: &str) -> Result<Range<u64>> {
+    // `first_kept` needs these two in this order.
+    let reader = live_reader(api, stream, CLAIM_CONSUMER).await?;
+    Ok(match api.stream(stream).await? {
+        Some(found) if found.is_claim() => {
+            found.first_seq..reader.map_or(u64::MAX, |reader| first_owned_sequence(&reader, &found))
+        }
+        // The stream of another program needs no owner.
+        _ => 0..0,
+    })
+}
+
 #[test]
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
     assert_row(&["NATS", &time(DEFAULT_TIMEOUT), &time(super::queues::DEFAULT_LEASE)]);
+}
+
+#[test]
+fn wildcards_stand_for_one_word_or_for_the_rest() {
+    for pattern in ["a.b.c", "a.*.c", "a.>", ">"] {
+        assert!(matches(pattern, "a.b.c"), "{pattern}");
+    }
+    for pattern in ["a.b", "a.*", "a.b.c.>", "b.>", "a.b.c.d"] {
+        assert!(!matches(pattern, "a.b.c"), "{pattern}");
+    }
 }

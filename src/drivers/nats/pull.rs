@@ -8,8 +8,7 @@ use serde_json::json;
 
 use super::api::ConsumerConfig;
 use super::connection::{REPLY_TIMEOUT, Session};
-use super::delivery::repair_subjects;
-use super::durable::Durable;
+use super::durable::{Durable, repair_subjects};
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
 use crate::engine::Fetch;

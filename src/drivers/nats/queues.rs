@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
 use super::names::{self, Address, CLAIM_CONSUMER, DEFAULT_GROUP, Names, redrive_queue};
-use super::{checks, claims, replicas, twins};
+use super::{checks, claims, domains, replicas};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
 use crate::error::{Error, ErrorKind, Fix, Result};
@@ -162,7 +162,7 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
     let stream = match Box::pin(find_unclaimed(api, queue)).await? {
         Some(stream) => stream,
         None => {
-            twins::check_new(api, &name).await?;
+            domains::check_new(api, &name).await?;
             let may_delay = origin.is_none() && !is_dead_letter_queue(queue);
             let config = stream_config(api.session, &name, may_delay);
             Box::pin(replicas::create_stream(api, &name, config, origin.map(|origin| &origin.stream)))

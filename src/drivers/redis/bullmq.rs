@@ -9,13 +9,11 @@
     doc = include_str!("../../../docs/reference/bullmq.md")
 )]
 
-mod activity;
 mod backend;
 mod browse;
 mod checks;
 mod driver;
 mod failed;
-mod failure;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod idle;
@@ -25,7 +23,6 @@ mod options;
 mod publisher;
 mod queue;
 mod retries;
-mod schedule;
 mod schedulers;
 mod scripts;
 mod settlement;

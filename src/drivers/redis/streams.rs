@@ -13,23 +13,17 @@ mod backend;
 mod browse;
 mod checks;
 mod connections;
-mod direct;
 mod driver;
-mod dropped;
 mod exclusive;
-mod fields;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod group;
-mod idle;
-mod keyed;
 mod limits;
 mod message;
 mod names;
 mod publisher;
 mod queue;
 mod receiver;
-mod records;
 mod retention;
 mod scripts;
 mod shared_listener;
@@ -40,7 +34,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 #[cfg(feature = "json")]
-pub(crate) use self::fields::{export, import};
+pub(crate) use self::message::{export, import};
 use super::client::options::{DEFAULT_LEASE, Options, UrlHints};
 use crate::broker::Broker;
 use crate::drivers::shared::connecting::endpoint::Endpoint;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::activity::{self, ClientNames};
+use super::browse::{self, ClientNames};
 use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::{LOG, browse, publisher, scripts};
+use super::{LOG, publisher, scripts};
 use crate::broker::backend::{
     Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, StorageKey, Survey,
     Tools, View, Visitor,
@@ -234,12 +234,8 @@ impl Backend for BullBackend {
 impl Tools for BullBackend {
     fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
         Some(Box::pin(async move {
-            activity::survey(
-                &self.find("stats", queue, options).await?,
-                &self.clients,
-                self.profile.in_cluster,
-            )
-            .await
+            browse::survey(&self.find("stats", queue, options).await?, &self.clients, self.profile.in_cluster)
+                .await
         }))
     }
 

@@ -4,8 +4,7 @@ use bytes::Bytes;
 use redis::cmd;
 
 use super::queue::{Part, Queue};
-use super::schedule::CronSchedule;
-use super::schedulers::{OLD_FORMAT, cannot_continue, unsupported};
+use super::schedulers::{CronSchedule, OLD_FORMAT, cannot_continue, unsupported};
 use super::scripts;
 use crate::codec::queue::missing;
 use crate::drivers::redis::client::errors::Reply;

@@ -8,7 +8,7 @@ use redis::{FromRedisValue, Value};
 
 use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
-use super::{options, retries, schedule, unicode};
+use super::{options, retries, schedulers, unicode};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::servers::Servers;
 use crate::drivers::shared::connecting::dialer::log_events;
@@ -55,7 +55,7 @@ fn check(input: &[u8]) -> Option<()> {
     // A pattern would read the time zones of the system.
     let options = stored().options;
     if options["repeat"]["pattern"].is_null() {
-        drop(schedule::next_run("daily", &options, 1_700_000_000_000, 1_700_000_005_000));
+        drop(schedulers::next_run("daily", &options, 1_700_000_000_000, 1_700_000_005_000));
     }
     for field in fields(input).filter(|field| serde_json::from_slice::<serde_json::Value>(field).is_ok()) {
         assert_eq!(unicode::replace_lone_surrogates(Bytes::copy_from_slice(field)), field);

@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 use redis::{FromRedisValue, ParsingError};
 use serde_json::Value;
 
-use super::failure::StackTrace;
-use super::job::{Delivery, Job, NAME};
+use super::job::{Delivery, Job, NAME, StackTrace};
 use super::queue::Queue;
 use super::retries::{custom_strategy, number, rule};
 use super::unicode;

@@ -23,11 +23,11 @@ scripts! {
     DELETE = "base" "queue" "urgent" "flow" "delete";
     EDIT = "base" "edit";
     FAILED_PAGE = "base" "failed_page";
-    RESERVE_FAILED = "base" "read" "hold";
+    RESERVE_FAILED = "base" "read" "reserve_failed";
     LIST = "base" "queue" "urgent" "list";
-    REPORT = "base" "queue" "note";
+    REPORT = "base" "queue" "report";
     OLDEST = "base" "queue" "urgent" "oldest";
-    ADD_NEXT_RUN = "base" "queue" "urgent" "plan";
+    ADD_NEXT_RUN = "base" "queue" "urgent" "add_next_run";
     PROBE = "probe";
     // The server hashes the text of a script for each call, so plain jobs have a shorter one.
     PUBLISH = "base" "queue" "next_id" "publish";

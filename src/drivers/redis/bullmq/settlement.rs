@@ -7,8 +7,7 @@ use futures::future::try_join_all;
 use redis::Cmd;
 use serde_json::json;
 
-use super::failure::failed_reason;
-use super::job::{Delivery, Job, PendingRetry};
+use super::job::{Delivery, Job, PendingRetry, failed_reason};
 use super::queue::Queue;
 use super::retries::next_delay;
 use super::{BATCH, LOG, scripts};

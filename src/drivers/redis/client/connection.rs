@@ -5,23 +5,24 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use redis::cluster_routing::Slot;
-use redis::{Cmd, FromRedisValue};
+use redis::{Cmd, FromRedisValue, cmd};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::Reply;
-use super::order::Turn;
 use super::servers::Servers;
 use super::session::{REPLY_TIMEOUT, Request, Session};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::connecting::dialer::Watch;
 use crate::drivers::shared::connecting::reconnect::{self, Reconnecting};
+use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
@@ -367,4 +368,152 @@ pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
     let (name, port) = text.rsplit_once(':')?;
     let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
     Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
+}
+
+// JOINED: Searches the keys of a server, or of all servers of a cluster.
+
+const LIST_QUEUES: &str = "list queues";
+
+impl Connection {
+    /// Returns the keys of one type that match a pattern. Leaves out those that are not UTF-8.
+    pub(crate) async fn search(&self, kind: &str, pattern: &str, in_cluster: bool) -> Result<Vec<String>> {
+        let first = self.first.get().await?;
+        if !in_cluster {
+            return scan_keys(&first.session, kind, pattern).await;
+        }
+        let nodes: String =
+            first.session.send(Request::new(LIST_QUEUES, cmd("CLUSTER").arg("NODES"))).await?;
+        self.servers.learn(&nodes, &first.session.host);
+        let mut keys = Vec::new();
+        for host in primaries(&nodes).filter_map(|host| address(host, &first.session.host)) {
+            keys.extend(scan_keys(&self.node_at(host).get().await?.session, kind, pattern).await?);
+        }
+        Ok(keys)
+    }
+}
+
+async fn scan_keys(session: &Session, kind: &str, pattern: &str) -> Result<Vec<String>> {
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let mut scan = cmd("SCAN");
+        scan.arg(cursor).arg(&["MATCH", pattern, "COUNT", "2000", "TYPE", kind]);
+        let page: Vec<Vec<u8>>;
+        (cursor, page) = session.send(Request::new(LIST_QUEUES, &scan)).await?;
+        keys.extend(page.into_iter().filter_map(|key| String::from_utf8(key).ok()));
+        if cursor == "0" {
+            return Ok(keys);
+        }
+    }
+}
+
+/// Returns the addresses in a reply to `CLUSTER NODES` that have slots. The slots follow the first eight fields of a line.
+fn primaries(nodes: &str) -> impl Iterator<Item = &str> {
+    let lines = nodes.lines().filter(|line| line.split_whitespace().count() > 8);
+    lines.filter_map(|line| line.split([' ', '@']).nth(1))
+}
+
+// JOINED: Refuses an argument above `proto-max-bulk-len`, at which the server would close the connection.
+
+const SETTING: &str = "proto-max-bulk-len";
+
+/// The limit that a server has reported last, or `usize::MAX` if it does not reveal it.
+///
+/// The limit is read in advance, because a question before each large message would let later messages overtake it.
+pub(super) struct ArgumentLimit(AtomicUsize);
+
+impl ArgumentLimit {
+    pub(super) fn unknown() -> Self {
+        Self(AtomicUsize::new(usize::MAX))
+    }
+
+    /// Asks the server for its limit, and remembers it.
+    pub(super) async fn read(&self, operation: &'static str, link: &Link) -> Result<usize> {
+        let command = cmd("CONFIG").arg("GET").arg(SETTING).take();
+        let limit = match link.send::<redis::Value>(Request::new(operation, &command)).await {
+            Ok(reply) => parse(reply),
+            // The user lacks the permission, or the host has removed the command.
+            Err(error) if Reply::of(&error).is_some() => None,
+            Err(error) => return Err(error),
+        };
+        let limit = limit.unwrap_or(usize::MAX);
+        self.0.store(limit, Ordering::Relaxed);
+        Ok(limit)
+    }
+
+    /// Returns true if an argument of this size needs no [`check`](Self::check).
+    pub(super) fn allows(&self, size: usize) -> bool {
+        size <= self.0.load(Ordering::Relaxed)
+    }
+
+    /// Refuses an argument above the current limit of a server, which an operator may have raised.
+    pub(super) async fn check(&self, operation: &'static str, link: &Link, size: usize) -> Result<()> {
+        let limit = self.read(operation, link).await?;
+        check_size(
+            operation,
+            size,
+            limit,
+            "send a smaller message, or raise the server's `proto-max-bulk-len`",
+        )
+    }
+}
+
+/// Returns `None` for the reply of a server or a proxy that has no such setting.
+fn parse(reply: redis::Value) -> Option<usize> {
+    let settings: HashMap<String, usize> = redis::from_redis_value(reply).ok()?;
+    settings.get(SETTING).copied().filter(|limit| *limit > 0)
+}
+
+// JOINED: Keeps the order of pipelined publishes while a cluster redirects them.
+// JOINED:
+// JOINED: A server runs the commands of one socket in order. So a publish is sent on a link only when the one before it has
+// JOINED: ended, or was sent on the same link.
+
+/// The address in memory of the link on which a publish was sent last. The channel closes when the publish ends.
+type Position = watch::Receiver<Option<usize>>;
+
+/// The latest unfinished publish for each key.
+#[derive(Default)]
+pub(super) struct PublishOrder(Mutex<HashMap<String, Position>>);
+
+impl PublishOrder {
+    fn latest(&self) -> MutexGuard<'_, HashMap<String, Position>> {
+        self.0.lock()
+    }
+
+    /// Puts a publish behind the others for this key.
+    pub(super) fn join<'a>(&'a self, key: &'a str) -> Turn<'a> {
+        let (own, position) = watch::channel(None);
+        Turn { order: self, key, own, previous: self.latest().insert(key.to_owned(), position) }
+    }
+}
+
+/// The place of one publish.
+pub(super) struct Turn<'a> {
+    order: &'a PublishOrder,
+    key: &'a str,
+    own: watch::Sender<Option<usize>>,
+    previous: Option<Position>,
+}
+
+impl Turn<'_> {
+    /// Waits until the publish may be sent on this link. The caller must then send it at once.
+    ///
+    /// The time limit of the publish bounds this wait. A shorter limit would give up the order without an error.
+    pub(super) async fn wait(&self, link: &Arc<Link>) {
+        let position = Some(Arc::as_ptr(link).addr());
+        if let Some(mut previous) = self.previous.clone() {
+            // An error means that the previous publish has ended.
+            let _ = previous.wait_for(|other| *other == position).await;
+        }
+        self.own.send_replace(position);
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut latest = self.order.latest();
+        if latest.get(self.key).is_some_and(|position| position.same_channel(&self.own.subscribe())) {
+            latest.remove(self.key);
+        }
+    }
 }

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use redis::{Arg, Cmd};
 
-use super::connection::{Connection, Link};
+use super::connection::{Connection, Link, PublishOrder};
 use super::errors::Reply;
-use super::order::PublishOrder;
 use super::session::{REPLY_TIMEOUT, Request};
 use crate::broker::Published;
 use crate::clock::{Clock, SystemClock, within};

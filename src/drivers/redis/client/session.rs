@@ -1,18 +1,25 @@
 //! One socket to one server. It speaks RESP2, which each server and proxy knows.
 
+use std::collections::HashSet;
 use std::pin::pin;
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, Value, cmd};
+use redis::{Arg, AsyncConnectionConfig, Cmd, FromRedisValue, InfoDict, RedisConnectionInfo, Value, cmd};
+use sha1_smol::Sha1;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::digest::SentScripts;
-use super::errors::{Reply, classify, classify_first, optional};
-use super::progress::ReadProgress;
-use super::replicas::Replicas;
-use crate::clock::{SystemClock, within};
+use super::errors::{Reply, classify, classify_first, is_denial, optional};
+use super::lua::milliseconds;
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::connection::Credentials;
 use crate::network::socket::{self, Socket};
@@ -173,4 +180,300 @@ async fn open_socket(host: &Address, encryption: Option<&Encryption>) -> Result<
         return Ok(Box::new(tokio::net::UnixStream::connect(&host.name).await.map_err(failed)?));
     }
     Box::pin(socket::open(host, encryption)).await
+}
+
+// JOINED: Tells a large reply on a slow network from a silent server.
+// JOINED:
+// JOINED: If a fetch timed out while its reply arrives, its messages would stay hidden until their leases end.
+
+/// The time without data after which a reply no longer counts as arriving.
+const MAX_GAP: Duration = Duration::from_secs(1);
+
+/// The longest time by which arriving data extends a timeout.
+const MAX_EXTENSION: Duration = Duration::from_secs(60);
+
+/// The time at which a socket has last received data.
+#[derive(Default)]
+pub(super) struct ReadProgress(Arc<Mutex<Option<Instant>>>);
+
+impl ReadProgress {
+    pub(super) fn observe(&self, socket: Socket) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+        let last_read = Arc::clone(&self.0);
+        InspectReader::new(socket, move |_: &[u8]| {
+            *last_read.lock() = Some(SystemClock.now());
+        })
+    }
+
+    fn is_receiving(&self) -> bool {
+        let last_read = *self.0.lock();
+        last_read.is_some_and(|time| SystemClock.now() < after(time, MAX_GAP))
+    }
+
+    /// Waits for an overdue reply as long as data arrives. Replies come in order, so all data brings it closer.
+    pub(super) async fn while_receiving<F: Future + Unpin>(&self, mut reply: F) -> Option<F::Output> {
+        let end = after(SystemClock.now(), MAX_EXTENSION);
+        while self.is_receiving() && SystemClock.now() < end {
+            if let Some(reply) = within(&SystemClock, MAX_GAP, &mut reply).await {
+                return Some(reply);
+            }
+        }
+        None
+    }
+}
+
+// JOINED: Sends the digest of a script instead of its text, if the user has `+evalsha`.
+
+/// The scripts that run often, with their digests.
+pub(super) struct Digests(Vec<(&'static str, String)>);
+
+impl Digests {
+    /// Computes the digests. Returns none if the server does not run scripts by their digests for this user.
+    pub(super) async fn new(session: &Session, scripts: &[&'static str]) -> Result<Self> {
+        let scripts = if accepts_digests(session).await? { scripts } else { &[] };
+        Ok(Self(scripts.iter().map(|script| (*script, Sha1::from(script).digest().to_string())).collect()))
+    }
+
+    /// Returns the digest for a command, if it is an `EVAL` of one of these scripts.
+    pub(super) fn of(&self, command: &Cmd) -> Option<&str> {
+        let mut arguments = command.args_iter();
+        let (Arg::Simple(b"EVAL"), Arg::Simple(text)) = (arguments.next()?, arguments.next()?) else {
+            return None;
+        };
+        self.0.iter().find(|(script, _)| script.as_bytes() == text).map(|(_, digest)| digest.as_str())
+    }
+}
+
+/// Asks for a script that does not exist. If the first messages found out instead, their repeats could be overtaken.
+///
+/// The first question has no key, because a key that the user may not access would be an entry in the `ACL LOG`, and
+/// would hide that the server is loading its data. Some servers refuse that before they look at the digest.
+async fn accepts_digests(session: &Session) -> Result<bool> {
+    for keys in [&[][..], &["windlass:absent"]] {
+        let probe = cmd("EVALSHA").arg("0".repeat(40)).arg(keys.len()).arg(keys).take();
+        let Err(error) = session.ask::<()>(&probe).await else { break };
+        let Some(reply) = Reply::of(&error).filter(|reply| !reply.is_busy()) else { return Err(error) };
+        if is_denied(&error) {
+            break;
+        }
+        // The last two are about the key, so the command itself has passed.
+        if reply.has(&["NOSCRIPT", "MOVED", "NOPERM"]) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns true if the user lacks `+evalsha`, or the host has removed the command.
+fn is_denied(error: &Error) -> bool {
+    Reply::of(error).is_some_and(|reply| reply.is_denial() && reply.text().to_lowercase().contains("evalsha"))
+}
+
+/// Returns true if the server does not know a digest.
+fn is_unknown_script(error: &Error) -> bool {
+    Reply::of(error).is_some_and(|reply| reply.has(&["NOSCRIPT"]))
+}
+
+/// The scripts whose text one socket has sent.
+///
+/// The server runs the commands of a socket in order. So a digest can follow its text at once, and no command has to be
+/// repeated after later ones.
+#[derive(Default)]
+pub(super) struct SentScripts {
+    sent: Mutex<HashSet<String>>,
+    is_denied: AtomicBool,
+}
+
+impl SentScripts {
+    /// Turns an `EVAL` into an `EVALSHA`. Returns `None` if the caller must send the text.
+    pub(super) fn shorten(&self, eval: &Cmd, digest: &str) -> Option<Cmd> {
+        let is_new = {
+            let mut sent = self.sent.lock();
+            !sent.contains(digest) && sent.insert(digest.to_owned())
+        };
+        if is_new || self.is_denied.load(Ordering::Relaxed) {
+            return None;
+        }
+        let mut command = cmd("EVALSHA");
+        command.arg(digest);
+        for argument in eval.args_iter().skip(2) {
+            if let Arg::Simple(bytes) = argument {
+                command.arg(bytes);
+            }
+        }
+        Some(command)
+    }
+
+    /// Returns true if an `EVALSHA` has failed before its script started, so that the text can follow.
+    pub(super) fn needs_text(&self, error: &Error) -> bool {
+        let is_denied = is_denied(error);
+        self.is_denied.fetch_or(is_denied, Ordering::Relaxed);
+        is_denied || is_unknown_script(error)
+    }
+}
+
+// JOINED: Waits until replicas have the messages that a connection has added.
+// JOINED:
+// JOINED: Unless the URL has a number, one replica must have a message while the server has any. Replicas come and go, as after a
+// JOINED: failover, so a socket asks for them again from time to time, and whenever none has answered.
+
+/// The time after which a socket asks again whether its server still has no replica.
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A wait for all earlier writes of the socket.
+type Wait = Shared<BoxFuture<'static, Result<()>>>;
+
+/// The last news about the replicas of a server.
+#[derive(Clone, Copy)]
+enum ReplicaStatus {
+    Online,
+    AbsentUntil(Instant),
+    /// The server refuses `INFO` or `WAIT`. Each further attempt would be an entry in its `ACL LOG`.
+    Hidden,
+}
+
+impl ReplicaStatus {
+    fn of(info: Option<&InfoDict>) -> Self {
+        let Some(info) = info else { return Self::Hidden };
+        let mut replicas = (0..).map_while(|index| info.get::<String>(&format!("slave{index}")));
+        // A replica that is still loading its first copy cannot take over.
+        match replicas.any(|replica| replica.contains("state=online")) {
+            true => Self::Online,
+            false => Self::AbsentUntil(after(SystemClock.now(), REPLICA_CHECK_INTERVAL)),
+        }
+    }
+}
+
+/// The waits of one socket.
+///
+/// A `WAIT` blocks all later commands. So only one runs at a time, and the publishes that end meanwhile share the next.
+pub(super) struct Replicas {
+    server: Arc<Primary>,
+    /// The latest wait, and true once it was sent.
+    latest: Mutex<Option<(Wait, Arc<AtomicBool>)>>,
+}
+
+impl Replicas {
+    pub(super) fn new(redis: MultiplexedConnection) -> Self {
+        let status = Mutex::new(ReplicaStatus::AbsentUntil(SystemClock.now()));
+        Self { server: Arc::new(Primary { redis, status }), latest: Mutex::default() }
+    }
+
+    /// Takes a reply to `INFO`, or `None` if the server has refused that.
+    pub(super) fn note(&self, info: Option<&InfoDict>) {
+        *self.server.status.lock() = ReplicaStatus::of(info);
+    }
+
+    /// Returns `Unconfirmed` unless the `wanted` replicas get all answered writes within `limit`. Cancel safe.
+    pub(super) async fn confirm(&self, wanted: Option<u16>, timeout: Duration) -> Result<()> {
+        if !wanted.map_or_else(|| self.server.may_have_replica(), |count| count > 0) {
+            return Ok(());
+        }
+        self.next(wanted, timeout).await.map_err(|error| match error.kind() {
+            ErrorKind::Unconfirmed => error,
+            _ => Error::new(ErrorKind::Unconfirmed, "publish").with_source(error),
+        })
+    }
+
+    /// Returns a wait that has not been sent yet.
+    fn next(&self, wanted: Option<u16>, timeout: Duration) -> Wait {
+        let mut latest = self.latest.lock();
+        let previous = match latest.as_ref() {
+            Some((wait, is_sent)) if !is_sent.load(Ordering::SeqCst) => return wait.clone(),
+            sent => sent.map(|(wait, _)| wait.clone()),
+        };
+        let (server, is_sent) = (Arc::clone(&self.server), Arc::new(AtomicBool::new(false)));
+        let sending = Arc::clone(&is_sent);
+        let wait = async move {
+            if let Some(previous) = previous {
+                // The publishes that share it report its result.
+                let _ = previous.await;
+            }
+            sending.store(true, Ordering::SeqCst);
+            match wanted {
+                Some(count) => server.wait_for(count, timeout).await,
+                None => server.wait_for_any(timeout).await,
+            }
+        };
+        let wait = wait.boxed().shared();
+        *latest = Some((wait.clone(), is_sent));
+        wait
+    }
+}
+
+/// The server at the other end of the socket.
+struct Primary {
+    redis: MultiplexedConnection,
+    status: Mutex<ReplicaStatus>,
+}
+
+impl Primary {
+    fn status(&self) -> ReplicaStatus {
+        *self.status.lock()
+    }
+
+    fn may_have_replica(&self) -> bool {
+        match self.status() {
+            ReplicaStatus::Online => true,
+            ReplicaStatus::AbsentUntil(end) => end <= SystemClock.now(),
+            ReplicaStatus::Hidden => false,
+        }
+    }
+
+    async fn wait_for(&self, wanted: u16, timeout: Duration) -> Result<()> {
+        let count: u16 =
+            self.ask(cmd("WAIT").arg(wanted).arg(milliseconds(timeout)), timeout + REPLY_TIMEOUT).await?;
+        if count >= wanted {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Unconfirmed, "publish").with_message(format!(
+            "the primary has the message, but only {count} of {wanted} replicas got it within {timeout:?}; check \
+             the replicas, or set `wait_for_replicas={count}`"
+        )))
+    }
+
+    /// Waits for one replica, unless the server has none or does not allow that.
+    async fn wait_for_any(&self, timeout: Duration) -> Result<()> {
+        let is_known = matches!(self.status(), ReplicaStatus::Online);
+        if !(is_known || self.may_have_replica() && self.find_replica().await?) {
+            return Ok(());
+        }
+        match self.wait_for(1, timeout).await {
+            Err(error) if is_denial(&error) => *self.status.lock() = ReplicaStatus::Hidden,
+            Err(error) if error.kind() == ErrorKind::Unconfirmed && !self.find_replica().await? => {}
+            waited => waited?,
+        }
+        Ok(())
+    }
+
+    /// Returns true if a replica is online now.
+    async fn find_replica(&self) -> Result<bool> {
+        let info = match self.ask::<InfoDict>(cmd("INFO").arg("replication"), REPLY_TIMEOUT).await {
+            Err(error) if is_denial(&error) => None,
+            info => Some(info?),
+        };
+        // A former primary has no replicas either, and is about to drop the writes that it was alone with.
+        if info.as_ref().is_some_and(|info| info.get::<String>("role").as_deref() == Some("slave")) {
+            let text = "the server has become a replica, so the new primary may lack the message";
+            return Err(Error::new(ErrorKind::Unconfirmed, "publish").with_message(text));
+        }
+        let status = ReplicaStatus::of(info.as_ref());
+        *self.status.lock() = status;
+        Ok(matches!(status, ReplicaStatus::Online))
+    }
+
+    async fn ask<T: FromRedisValue>(&self, command: &Cmd, timeout: Duration) -> Result<T> {
+        let reply = within(&SystemClock, timeout, command.query_async(&mut self.redis.clone())).await;
+        reply.ok_or_else(|| Error::new(ErrorKind::Timeout, "wait"))?.map_err(|error| classify("wait", error))
+    }
+}
+
+/// Returns an error if the user may not wait for replicas. Otherwise, each publish would add its message, and then fail.
+pub(super) async fn check_wait(session: &Session) -> Result<()> {
+    match session.ask::<()>(cmd("WAIT").arg(0).arg(1)).await {
+        Err(error) if is_denial(&error) => Err(error.with_message(
+            "`wait_for_replicas` requires the `WAIT` command; add `+wait` to the user's ACL rules",
+        )),
+        // A replica refuses the command, but redirects to its primary in a cluster.
+        result => optional(result).map(drop),
+    }
 }

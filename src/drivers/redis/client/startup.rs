@@ -7,10 +7,9 @@ use redis::{InfoDict, cmd};
 
 use super::LOG;
 use super::connection::Connection;
-use super::digest::Digests;
 use super::errors::{Reply, optional};
-use super::replicas::check_wait;
 use super::servers::{Servers, hello_field};
+use super::session::{Digests, check_wait};
 use crate::engine::Findings;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::url::invalid;

@@ -6,21 +6,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use redis::cmd;
 use redis::streams::StreamInfoGroupsReply;
 
-use super::keyed::browse::ticket_of;
 use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
-use super::queue::Queue;
+use super::queue::{Queue, explain_keyed};
 use super::scripts;
 use crate::broker::backend::{
-    Change, Hold, Part, Presence, Purpose, Remark, Retries, StorageKey, Survey, Totals, Visitor,
+    Change, Hold, KeyCounts, Part, Presence, Purpose, Remark, Retries, RetryingKey, StorageKey, Survey,
+    Totals, Visitor,
 };
 use crate::broker::{ListedQueue, QueueStats};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::errors::{is_denial, optional};
+use crate::drivers::redis::streams::message::{self, Fields};
+use crate::drivers::redis::streams::queue::Queue;
+use crate::drivers::redis::streams::scripts;
+use crate::drivers::shared::escaping;
 use crate::error::{ErrorKind, Result};
 
 /// The number of streams that are inspected at once.
@@ -253,5 +258,76 @@ impl Queue {
         }
         let millis = if step == Hold::Take { Hold::MILLIS } else { 0 };
         self.run("redrive", self.script(&scripts::HOLD).arg(key.text()).arg(millis)).await
+    }
+}
+
+// JOINED: Counts, reads and changes the admitted messages of a keyed queue. A scan gives each the key `t <ticket>`.
+
+const TICKET: &[u8] = b"t ";
+
+/// The limit, the busiest keys, the milliseconds for which a message has waited although it has its turn, and the fields
+/// of a [`RetryingKey`].
+type KeyedCounts = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
+
+/// The ticket, the end of the delay, the id and the fields of a message.
+type ListedTicket = (Bytes, Option<u64>, String, Fields);
+
+pub(super) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
+    key.text()?.strip_prefix(TICKET)
+}
+
+impl Queue {
+    /// Adds the keys to a survey, whose oldest pending entry may only wait for its key.
+    pub(super) async fn survey_keys(&self, survey: Survey) -> Result<Survey> {
+        let counted = self
+            .run::<Option<KeyedCounts>>("stats", self.script(&scripts::KEYED_COUNT).arg(KeyCounts::BUSIEST))
+            .await;
+        let Some((max_per_key, busiest, unattended, retrying)) = optional(counted)?.flatten() else {
+            return Ok(survey);
+        };
+        let busiest = busiest.iter().map(|(key, count)| (escaping::text(key), *count)).collect();
+        let retrying = retrying.map(|(key, millis)| RetryingKey {
+            key: escaping::text(&key),
+            wait: Duration::from_millis(millis),
+        });
+        let keys = Some(KeyCounts { max_per_key, busiest, oldest: survey.oldest_other, retrying });
+        Ok(Survey { keys, oldest_other: unattended.map(Duration::from_millis), ..survey })
+    }
+
+    pub(super) async fn scan_tickets(&self, visitor: &mut Visitor<'_>) -> Result<()> {
+        let parts: &[_] = match visitor.part() {
+            Part::Delayed => &["delayed"],
+            Part::InFlight => &["in-flight"],
+            _ => &["expired", "due", "ready", "line"],
+        };
+        for part in parts {
+            let mut position = Some(Bytes::new());
+            while let (Some(start), wanted @ 1..) = (&position, visitor.wanted()) {
+                let script = self
+                    .script(&scripts::KEYED_PAGE)
+                    .arg(part)
+                    .arg(&start[..])
+                    .arg(wanted)
+                    .arg(Visitor::PAGE_BYTES)
+                    .take();
+                let page: Vec<ListedTicket>;
+                (position, page) = self.run("browse", &script).await?;
+                for (ticket, due, id, fields) in page {
+                    let message = message::read(&id, fields, &self.body, &self.name);
+                    let message = if due.is_some() { message.with_ready_at_millis(due) } else { message };
+                    visitor.visit_at(message, StorageKey::Text([TICKET, &ticket].concat().into()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn change_tickets(&self, change: Change, keys: &[StorageKey]) -> Result<u64> {
+        let tickets = Vec::from_iter(keys.iter().filter_map(ticket_of));
+        if tickets.is_empty() {
+            return Ok(0);
+        }
+        let script = self.script(&scripts::KEYED_CHANGE).arg(change == Change::RunNow).arg(tickets).take();
+        self.run("change messages", &script).await.map_err(explain_keyed)
     }
 }

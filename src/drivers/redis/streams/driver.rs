@@ -10,10 +10,10 @@ use super::checks::Checks;
 use super::group::Group;
 use super::message::{self, GROUP_HEADER};
 use super::queue::Queue;
-use super::receiver::Receiver;
+use super::receiver::{self, Receiver};
+use super::scripts;
 use super::shared_listener::SharedReads;
 use super::token::Token;
-use super::{dropped, scripts};
 use crate::codec::queue::missing;
 use crate::drivers::redis::client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis::client::listener::FALLBACK_POLL_INTERVAL;
@@ -123,7 +123,7 @@ impl RedisDriver {
         }
         let results: Vec<String> = self.receiver.connections.queue().run("settle", &script).await?;
         if let count @ 1.. = results.iter().filter(|result| *result == "2").count() {
-            dropped::report_restored(&self.queue, count as u64);
+            receiver::report_restored(&self.queue, count as u64);
         }
         let mut results = results.iter().map(|result| match result.as_str() {
             "1" | "2" => Ok(()),

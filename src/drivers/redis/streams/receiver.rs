@@ -8,26 +8,29 @@
 //!
 //! While messages wait for their keys, a fetch also [carries the acks](keyed::handover) that free them.
 
+use std::future::pending;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::{Either, join, select};
+use futures::future::{Either, join, select, try_join, try_join_all};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use redis::streams::StreamInfoGroup;
+use redis::{Pipeline, cmd, pipe};
+use tokio::sync::{Notify, oneshot};
 
 use super::connections::{Connections, Dedicated};
-use super::dropped::{self, Dropped};
 use super::group::Group;
-use super::idle::{Forecast, ForecastReply, POLL_INTERVAL, wake_sources};
-use super::keyed::handover::{AckPiggyback, Acks};
 use super::message::{self, Entry};
-use super::queue::Queue;
+use super::queue::{self, Queue};
 use super::shared_listener::SharedReads;
 use super::token::Token;
-use super::{LOG, direct, keyed, scripts};
-use crate::clock::{Clock, SystemClock, after};
+use super::{LOG, scripts};
+use crate::clock::{Clock, SystemClock, after, earliest, within};
+use crate::drivers::redis::client::errors::Reply;
+use crate::drivers::redis::client::listener::Listener;
 use crate::drivers::shared::escaping;
 use crate::engine::Fetch;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -222,7 +225,7 @@ impl Receiver {
         for lease in acks.iter().flat_map(|acks| &acks.leases) {
             script.arg(&lease[..]);
         }
-        let fetched = match queue.run::<Option<keyed::KeyedFetched>>("receive", &script).await {
+        let fetched = match queue.run::<Option<queue::KeyedFetched>>("receive", &script).await {
             Ok(fetched) => fetched,
             Err(error) => {
                 // A refusal comes before the acks, which may still succeed alone.
@@ -231,7 +234,7 @@ impl Receiver {
                 {
                     acks.finish(Err(error.clone()));
                 }
-                return Err(keyed::explain_keyed(error));
+                return Err(queue::explain_keyed(error));
             }
         };
         self.group.note_limit(fetched.as_ref().map(|(limit, ..)| *limit));
@@ -252,14 +255,14 @@ impl Receiver {
     /// Returns `None` if the queue is keyed.
     async fn read_plain(&self, queue: &Queue, mut limits: Fetch) -> Result<Option<Deliveries>> {
         let direct = self.for_direct_reads();
-        let direct_size = direct.as_ref().map(|_| direct::DIRECT_MIN_SIZE);
+        let direct_size = direct.as_ref().map(|_| DIRECT_MIN_SIZE);
         let fetched = self.run_fetch_script(queue, limits, direct_size).await?;
         let Some((is_exclusive, is_quiet, new, retries, forecast, dropped)) = fetched else {
             return Ok(None);
         };
         self.state().is_quiet = is_quiet;
         if let Some(dropped) = dropped {
-            dropped::report_dropped(queue, dropped);
+            report_dropped(queue, dropped);
         }
 
         let mut messages = Vec::new();
@@ -274,7 +277,7 @@ impl Receiver {
         if !new.is_empty()
             && limits.max > 0
             && limits.bytes > 0
-            && last_size >= direct::DIRECT_MIN_SIZE
+            && last_size >= DIRECT_MIN_SIZE
             && let Some(dedicated) = direct
         {
             let entries = self.read_directly(&dedicated.queue, limits, last_size).await;
@@ -320,7 +323,7 @@ impl Receiver {
         let mut entries = Vec::new();
         // If this fetch is slow, the engine starts another. That one must use scripts, or it would reset our `WATCH`.
         self.state().direct_paused_until = Some(after(SystemClock.now(), DIRECT_PAUSE));
-        match direct::read_without_script(queue, limits, size, &mut entries).await {
+        match read_without_script(queue, limits, size, &mut entries).await {
             Ok(()) => self.state().direct_paused_until = None,
             // The permissions for this are optional, and the next script reports any other fault that lasts.
             Err(error) => tracing::debug!(
@@ -357,4 +360,334 @@ impl Receiver {
 
 fn is_far(queue: &Queue) -> bool {
     queue.connection.round_trip(&queue.stream.key).is_some_and(|time| time >= FAR_ROUND_TRIP)
+}
+
+// JOINED: Waits after an empty fetch, with few commands, until the next fetch may find something.
+// JOINED:
+// JOINED: While its group has messages in flight, a source also fetches when a lease may have expired, or once a second with
+// JOINED: more than 32 of them.
+
+/// The time between two fetches while listening fails.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest time for which a fetch waits on the server.
+const LONG_POLL: Duration = Duration::from_secs(1);
+
+/// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
+
+/// The time for which an outlook can stand in for a fetch.
+const FRESHNESS: Duration = Duration::from_millis(2);
+
+/// The name of a group, its number of pending entries, and its last delivered entry.
+type Progress = (Bytes, usize, String);
+
+/// The result of `outlook.lua`.
+pub(super) type ForecastReply =
+    ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
+
+/// The state of a queue at a fetch that has left no ready message.
+pub(super) struct Forecast {
+    /// The last known entries of the stream, the retries and the signal.
+    ids: [String; 3],
+    /// The lowest scores of the delayed messages for all groups, and for this group.
+    scores: [Option<String>; 2],
+    /// The groups whose acks allow trimming.
+    readers: Vec<Progress>,
+    taken_at: Instant,
+    /// The first end of a delay, or of a lease among the retries.
+    due: Option<Instant>,
+    /// The first end of a lease in the stream.
+    lease_end: Option<Instant>,
+    /// The number of consumers in the group.
+    consumers: usize,
+    /// The engine learns of a further one only at a fetch.
+    lost_connections: u64,
+}
+
+impl Forecast {
+    pub(super) fn new(
+        (ids, scores, readers, due, lease_end, consumers): ForecastReply,
+        queue: &Queue,
+    ) -> Self {
+        let (now, lost_connections) = (SystemClock.now(), queue.connection.lost_connections());
+        let time = |left: Option<u64>| left.map(|left| after(now, Duration::from_millis(left)));
+        let (due, lease_end) = (time(due), time(lease_end));
+        Self { ids, scores, readers, taken_at: now, due, lease_end, consumers, lost_connections }
+    }
+
+    /// Returns true if another fetch would most likely see the same.
+    pub(super) fn is_fresh(&self) -> bool {
+        SystemClock.now() < after(self.taken_at, FRESHNESS)
+    }
+
+    /// Returns the last entry of the stream that the group has received.
+    pub(super) fn last_delivered(&self) -> &str {
+        &self.ids[0]
+    }
+
+    /// Returns the time for which the next fetch can wait on the server, without being late for a delay or a lease.
+    pub(super) fn long_poll_time(&self, queue: &Queue) -> Option<Duration> {
+        let left = earliest(self.due, self.lease_end)
+            .map_or(Duration::MAX, |end| end.saturating_duration_since(SystemClock.now()));
+        // The engine counts a lease from the start of its fetch.
+        let time = left.saturating_sub(TIMER_RESOLUTION).min(LONG_POLL).min(queue.lease / 8);
+        (time >= TIMER_RESOLUTION).then_some(time)
+    }
+
+    /// Holds up the later commands on the connection of `listener` until a fetch may find something, for at most `time`.
+    pub(super) async fn block(&self, queue: &Queue, listener: &Listener, time: Duration) {
+        if let Err(error) = listener.read(&watched_keys(queue), &self.ids, time).await {
+            tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries");
+        }
+    }
+
+    /// Waits until a fetch may find something, or has work to do. Cancel safe.
+    pub(super) async fn wait(&self, queue: &Queue, connections: &Connections) {
+        let has_pending = AtomicBool::new(true);
+        let lease_ends = async {
+            sleep_until(self.lease_end).await;
+            if !has_pending.load(Ordering::Relaxed) {
+                pending().await
+            }
+        };
+        let has_changed = || async {
+            let (groups, has_earlier) = try_join(queue.groups("wait"), self.has_earlier_delay(queue)).await?;
+            let Some(own) = groups.iter().find(|state| state.name == queue.group) else { return Ok(true) };
+            has_pending.store(own.pending > 0, Ordering::Relaxed);
+            Ok(has_earlier
+                || own.last_delivered_id != self.ids[0]
+                || own.consumers < self.consumers
+                || self.allows_trimming(&groups)
+                || queue.connection.lost_connections() != self.lost_connections)
+        };
+        let listen = async {
+            if let Err(error) = connections.wait(&watched_keys(queue), &self.ids, has_changed).await {
+                tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries; polling instead");
+                SystemClock.sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = sleep_until(self.due) => {}
+            () = lease_ends => {}
+            () = listen => {}
+        }
+    }
+
+    /// Looks for a delayed message whose sender has written no signal.
+    async fn has_earlier_delay(&self, queue: &Queue) -> Result<bool> {
+        let keys = [queue.stream.delayed(), queue.stream.delayed_for(&queue.group)];
+        if self.scores.iter().all(Option::is_none) {
+            return queue.run("wait", cmd("EXISTS").arg(&keys)).await;
+        }
+        let searches = keys.iter().zip(&self.scores).map(|(key, score)| async move {
+            let (mut search, end) =
+                (cmd("ZRANGEBYSCORE"), format!("({}", score.as_deref().unwrap_or("+inf")));
+            search.arg(key).arg("-inf").arg(end).arg("LIMIT").arg(0).arg(1);
+            queue.run::<Vec<Bytes>>("wait", &search).await
+        });
+        Ok(try_join_all(searches).await?.iter().any(|found| !found.is_empty()))
+    }
+
+    /// Returns true if a group has acked entries, or is gone.
+    fn allows_trimming(&self, groups: &[StreamInfoGroup]) -> bool {
+        let is_unchanged = |(name, pending, last): &Progress| {
+            let state = groups.iter().find(|state| state.name == *name);
+            state.is_some_and(|state| state.pending == *pending && state.last_delivered_id == *last)
+        };
+        !self.readers.iter().all(is_unchanged)
+    }
+}
+
+/// Ends the blocked reads of all sources of a queue. `CLIENT UNBLOCK` would end only one, but is an admin command.
+pub(super) async fn wake_sources(queue: &Queue) {
+    if let Err(error) = queue.run::<()>("release", &queue.script(&scripts::WAKE)).await {
+        tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot end a long poll; waiting for its timeout");
+    }
+}
+
+fn watched_keys(Queue { stream, group, .. }: &Queue) -> [String; 3] {
+    [stream.key.clone(), stream.retries(group), stream.signal()]
+}
+
+async fn sleep_until(time: Option<Instant>) {
+    match time {
+        Some(time) => SystemClock.sleep_until(time).await,
+        None => pending().await,
+    }
+}
+
+// JOINED: Continues a fetch of large entries with plain `XREADGROUP` commands.
+// JOINED:
+// JOINED: Lua copies and hashes each string that it sees, so a large body costs the server several times as much in a script.
+// JOINED: But a script also ensures that the queue is neither keyed nor claimed when it reads. Here, `WATCH` does that.
+
+/// The size from which an entry is cheaper to read without a script.
+pub(super) const DIRECT_MIN_SIZE: usize = 2_048;
+
+/// The most entries in one reply, as in `read.lua`. `XREADGROUP` has no limit in bytes, and the next ones may be larger.
+const DIRECT_MAX_COUNT: usize = 32;
+
+/// The reply of `XREADGROUP` for one stream: its key, and its entries.
+type GroupRead = Option<((Bytes, Vec<Entry>),)>;
+
+/// Adds entries until the stream has no more, or `room` is used up. `size` is that of the previous entry.
+///
+/// The entries that were added before an error are valid deliveries.
+pub(super) async fn read_without_script(
+    queue: &Queue,
+    mut limits: Fetch,
+    mut size: usize,
+    entries: &mut Vec<Entry>,
+) -> Result<()> {
+    // A watch belongs to its connection, so all steps must use the same one.
+    let link = queue.connection.link(&queue.stream.key).await?;
+    // The empty transaction ends an earlier watch. It also fails for a user whose read would run outside of one.
+    let mut first = pipe();
+    first.cmd("MULTI").ignore().cmd("EXEC").ignore();
+    let (mut obstacles,): (usize,) = link.send_all("receive", watch_obstacles(&mut first, queue)).await?;
+
+    while limits.max > 0 && limits.bytes > 0 && size >= DIRECT_MIN_SIZE {
+        if obstacles > 0 {
+            return Err(
+                Error::new(ErrorKind::Refused, "receive").with_message("the queue has keys or an owner")
+            );
+        }
+        let count = limits.bytes.div_ceil(size).min(limits.max).min(DIRECT_MAX_COUNT);
+        let executed: Option<(GroupRead,)>;
+        (executed, obstacles) =
+            link.send_all("receive", watch_obstacles(&mut read_transaction(queue, count), queue)).await?;
+        let Some((Some(((_, read),)),)) = executed else { break };
+
+        let received = read.len();
+        let bytes: usize =
+            read.iter().flat_map(|(_, fields)| fields).map(|(name, value)| name.len() + value.len()).sum();
+        entries.extend(read);
+        if received < count {
+            break;
+        }
+        limits = limits.minus(received, bytes);
+        size = bytes / received;
+    }
+    Ok(())
+}
+
+fn read_transaction(queue: &Queue, count: usize) -> Pipeline {
+    let mut commands = pipe();
+    commands.cmd("MULTI").ignore();
+    commands.cmd("XREADGROUP").arg("GROUP").arg(&queue.group).arg(queue.consumer());
+    commands.arg("COUNT").arg(count).arg("STREAMS").arg(&queue.stream.key).arg(">").ignore();
+    commands.cmd("EXEC");
+    commands
+}
+
+/// Counts the keys that forbid a plain read, and aborts the next transaction if one appears.
+fn watch_obstacles<'a>(commands: &'a mut Pipeline, queue: &Queue) -> &'a Pipeline {
+    let mut keys = vec![queue.stream.limit()];
+    keys.extend((!queue.is_owner).then(|| queue.stream.owner()));
+    commands.cmd("WATCH").arg(&keys).ignore().cmd("EXISTS").arg(&keys)
+}
+
+// JOINED: Passes the acks of a keyed queue to the next fetch.
+// JOINED:
+// JOINED: The next message of a key is ready only after the ack of the last one. If one script does both, a busy key needs one
+// JOINED: round trip for each message, instead of an ack, a signal and a fetch.
+
+/// The time for which acks wait for a fetch. None comes if the source has no room for messages, or is stopping.
+const PIGGYBACK_TIMEOUT: Duration = Duration::from_millis(2);
+
+/// Acks that a fetch may send. Dropping them leaves that to their owner.
+pub(crate) struct Acks {
+    pub(crate) leases: Vec<Bytes>,
+    results: oneshot::Sender<Result<Vec<bool>>>,
+}
+
+impl Acks {
+    /// Reports true for each delivery that had not ended before, or an error if the outcome is unknown.
+    pub(crate) fn finish(self, results: Result<Vec<bool>>) {
+        // The owner may have given up.
+        let _ = self.results.send(results);
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct AckPiggyback {
+    waiting: Mutex<Option<Acks>>,
+    offered: Notify,
+}
+
+impl AckPiggyback {
+    /// Returns the results of the acks, or `None` if the caller must send them itself.
+    pub(crate) async fn offer(&self, leases: Vec<Bytes>) -> Option<Result<Vec<bool>>> {
+        let (results, mut finished) = oneshot::channel();
+        *self.waiting.lock() = Some(Acks { leases, results });
+        self.offered.notify_waiters();
+        if let Some(finished) = within(&SystemClock, PIGGYBACK_TIMEOUT, &mut finished).await {
+            return finished.ok();
+        }
+        drop(self.take());
+        finished.await.ok()
+    }
+
+    pub(crate) fn take(&self) -> Option<Acks> {
+        self.waiting.lock().take()
+    }
+
+    /// Waits until there are acks to take. Cancel safe.
+    pub(crate) async fn offered(&self) {
+        let offered = self.offered.notified();
+        if self.waiting.lock().is_none() {
+            offered.await;
+        }
+    }
+}
+
+// JOINED: Reports the entries that an operator has taken from a group. `dropped.lua` finds them.
+
+/// The number of restored entries, the first skipped entry, a deleted consumer whose entries cannot be found, and the
+/// error that has ended the search.
+pub(super) type Dropped = (u64, Option<String>, Option<String>, Option<String>);
+
+pub(super) fn report_dropped(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
+    let (group, name) = (&queue.group, &queue.name);
+    if restored > 0 {
+        report_restored(queue, restored);
+    }
+    if let Some(first) = skipped {
+        tracing::warn!(
+            target: LOG, queue = name, group, first,
+            "the consumer group has skipped some stream entries, so they will not be delivered; to deliver \
+             them, move the group back with `XGROUP SETID` (see `docs/reference/redis.md`)"
+        );
+    }
+    if let Some(consumer) = deleted {
+        tracing::warn!(
+            target: LOG, queue = name, group, consumer,
+            "messages that were pending in a crashed process may never be redelivered, because its consumer was \
+             deleted from the group; do not run `XGROUP DELCONSUMER` on windlass's consumers (see \
+             `docs/reference/redis.md`)"
+        );
+    }
+    match problem.as_deref().map(Reply::new) {
+        // The checks of the source name the missing rule.
+        Some(reply) if reply.is_denial() => {
+            tracing::debug!(target: LOG, queue = name, error = %Escaped(&reply), "cannot search for dropped entries");
+        }
+        Some(reply) => {
+            tracing::warn!(
+                target: LOG, queue = name, error = %Escaped(&reply),
+                "failed to check whether `XGROUP DELCONSUMER` has removed pending messages; windlass will \
+                 try again, and no action is needed unless this persists"
+            );
+        }
+        None => {}
+    }
+}
+
+pub(super) fn report_restored(queue: &Queue, count: u64) {
+    tracing::warn!(
+        target: LOG, queue = queue.name, count,
+        "restored in-flight messages that had been removed from their consumer group, so nothing is lost; to \
+         prevent this, do not run `XGROUP DELCONSUMER` on windlass's consumers"
+    );
 }

@@ -18,17 +18,17 @@ scripts! {
     BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
     CHANGE = "stream" "now" "claimed" "ids" "queue" "signal" "change";
     COUNT = "count";
-    CREATE = "stream" "claimed" "handmade" "create";
+    CREATE = "stream" "claimed" "manual_group" "create";
     DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
-    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "read" "outlook" "fetch";
+    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "read" "forecast" "fetch";
     HOLD = "stream" "now" "claimed" "ids" "queue" "hold";
     IN_FLIGHT = "stream" "now" "claimed" "ids" "queue" "in_flight";
-    JOIN = "stream" "now" "claimed" "ids" "queue" "handmade" "join";
+    JOIN = "stream" "now" "claimed" "ids" "queue" "manual_group" "join";
     KEYED_CHANGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/change";
     KEYED_CONVERT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/admit" "keyed/convert";
     KEYED_COUNT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/count";
     KEYED_CREATE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/create";
-    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "outlook"
+    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "forecast"
         "keyed/state" "keyed/turns" "keyed/admit" "keyed/fetch";
     KEYED_PAGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/page";
     KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "failures" "keyed/settle";

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use futures::future::{OptionFuture, try_join_all};
 use parking_lot::Mutex;
 
-use super::api::{Api, Consumer, Stream};
-use super::checks::{self, Role};
-use super::connection::Session;
-use super::names::{self, redrive_queue};
-use super::options::LOCAL_API;
-use super::queues::{is_private, set_lease};
-use super::receiver::{Hazards, Receiver};
-use super::{retention, twins};
+use super::{Hazards, Receiver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::missing;
+use crate::drivers::nats::api::{Api, Consumer, Stream};
+use crate::drivers::nats::checks::{self, Role};
+use crate::drivers::nats::connection::Session;
+use crate::drivers::nats::domains;
+use crate::drivers::nats::names::{self, redrive_queue};
+use crate::drivers::nats::options::LOCAL_API;
+use crate::drivers::nats::queues::{is_private, set_lease};
 use crate::engine::{Check, Findings};
 use crate::error::{Chain, ErrorKind, Result};
 
@@ -37,7 +37,7 @@ struct Streams {
 }
 
 /// The memory between the looks of one source.
-pub(super) struct Checker {
+pub(in crate::drivers::nats) struct Checker {
     /// The consumer when the source opened.
     first: Arc<Consumer>,
     /// The last survey, and the time of the next one.
@@ -49,12 +49,12 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    pub(super) fn new(receiver: &Receiver) -> Self {
+    pub(in crate::drivers::nats) fn new(receiver: &Receiver) -> Self {
         let first = receiver.main.durable.known();
         Self { first, streams: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
     }
 
-    pub(super) async fn check(
+    pub(in crate::drivers::nats) async fn check(
         &self,
         session: &Arc<Session>,
         receiver: &Receiver,
@@ -111,11 +111,11 @@ impl Checker {
             !check.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
         let twins = receiver.pullers().filter(|_| checks_domains).map(|puller| &puller.durable);
         let twins =
-            try_join_all(twins.map(|durable| twins::check_existing(api, &durable.stream, &durable.name)));
+            try_join_all(twins.map(|durable| domains::check_existing(api, &durable.stream, &durable.name)));
         let (streams, twins) = tokio::join!(read_streams(api, receiver), twins);
         let (streams, names) = (streams?, &receiver.names);
         if let Some(main) = &streams.main {
-            *receiver.max_age.lock() = retention::stream_max_age(main);
+            *receiver.max_age.lock() = driver::stream_max_age(main);
         }
         let dead_letters =
             streams.dead_letters.as_ref().zip(streams.main.as_ref()).and_then(|(stream, main)| {

@@ -11,14 +11,14 @@ use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use super::api::Api;
-use super::connection::Session;
-use super::names::{self, Names};
-use super::pull::Puller;
-use super::receiver::{Delivered, Hazards, Receiver, Token};
-use super::{message, parts};
+use super::{Delivered, Hazards, Receiver, Token};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::codec::queue::missing;
+use crate::drivers::nats::api::Api;
+use crate::drivers::nats::connection::Session;
+use crate::drivers::nats::names::{self, Names};
+use crate::drivers::nats::pull::Puller;
+use crate::drivers::nats::{message, multipart};
 use crate::engine::{Action, log};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -62,7 +62,7 @@ enum Step<'a> {
 }
 
 /// Returns true if the action makes the server deliver the message again.
-pub(super) fn is_nak(action: &Action) -> bool {
+pub(in crate::drivers::nats) fn is_nak(action: &Action) -> bool {
     match action {
         Action::Retry { message, .. } => DeadLetter::pending(message).is_none(),
         _ => matches!(action, Action::Requeue),
@@ -85,11 +85,11 @@ fn accept_renewal(token: &Delivered, sent_at: Instant) -> Result<()> {
 }
 
 /// Carries out one batch of actions.
-pub(super) struct Settler<'a> {
-    pub(super) session: &'a Arc<Session>,
-    pub(super) receiver: &'a Receiver,
+pub(in crate::drivers::nats) struct Settler<'a> {
+    pub(in crate::drivers::nats) session: &'a Arc<Session>,
+    pub(in crate::drivers::nats) receiver: &'a Receiver,
     /// True if the consumer is read before a nak, because it may have got a `max_deliver`.
-    pub(super) checks_naks: bool,
+    pub(in crate::drivers::nats) checks_naks: bool,
 }
 
 impl Settler<'_> {
@@ -98,7 +98,10 @@ impl Settler<'_> {
     }
 
     /// The server gets all commands in the order of the batch, except acks.
-    pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+    pub(in crate::drivers::nats) async fn settle(
+        &self,
+        batch: &[(Token, Action)],
+    ) -> Result<Vec<Result<()>>> {
         let mut results: Vec<_> = batch.iter().map(|_| Ok(())).collect();
         for puller in self.receiver.pullers() {
             self.verify(puller, batch, &mut results).await?;
@@ -273,7 +276,7 @@ impl Settler<'_> {
         let group = if names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
         let (api, stream) = (self.api(), names::stream(dead_letters));
         self.receiver.prepare_dead_letters(api).await?;
-        let stored = api.retry_during_election(|| parts::store_copy(api, &stream, letter, group)).await;
+        let stored = api.retry_during_election(|| multipart::store_copy(api, &stream, letter, group)).await;
         stored.map_err(|error| match error.kind() {
             ErrorKind::NotFound if !self.session.has_peers() => missing("dead-letter", dead_letters),
             _ => error.with_context("dead_letter_queue", dead_letters),
@@ -293,7 +296,7 @@ impl Settler<'_> {
         };
         let acked = commands.iter().zip(&results).filter_map(|(Command { token, text, .. }, result)| {
             let is_due = !token.parts.is_empty() && *text == ACK && matches!(result, Some(Ok(())));
-            is_due.then(|| Box::pin(parts::delete(self.api(), &token.durable().stream, &token.parts)))
+            is_due.then(|| Box::pin(multipart::delete(self.api(), &token.durable().stream, &token.parts)))
         });
         join_all(Vec::from_iter(acked)).await;
         let unconfirmed = || {

@@ -19,7 +19,7 @@ use super::claims::{self, LEASE_RETRY_DELAY, REMOVAL_LEASE, live_reader, owned_c
 use super::connection::{REPLY_TIMEOUT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
-use super::{LOG, queues, replicas, twins};
+use super::{LOG, domains, queues, replicas};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::exclusive::{Ownership, Registry};
@@ -155,7 +155,7 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
             }
             None => {
                 if is_claim {
-                    twins::check_new(api, stream).await?;
+                    domains::check_new(api, stream).await?;
                 }
                 let config = stream_config(api.session, stream, is_claim);
                 Box::pin(replicas::create_stream(api, stream, config, None)).await?;
@@ -190,7 +190,7 @@ async fn create_reader(api: Api<'_>, ownership: &Ownership, address: &Address) -
 /// Shows a consumer that its owner is alive. The server counts each ack as activity, also one for no message.
 async fn touch(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     let renew = || async {
-        let reply = api.session.send(api.operation, twins::probe(stream, consumer), b"", "+WPI");
+        let reply = api.session.send(api.operation, domains::probe(stream, consumer), b"", "+WPI");
         let reply = api.session.await_reply(REPLY_TIMEOUT / 2, reply.get()).await;
         reply.ok_or_else(|| Error::new(ErrorKind::Timeout, api.operation))?.map(drop)
     };
