@@ -9,6 +9,9 @@
     doc = include_str!("../../docs/reference/nats.md")
 )]
 
+// `connection` speaks the protocol of `wire`, and `api` makes JetStream requests over it. A queue is a stream with a
+// durable pull consumer, which `names` names and `queues` creates. A source is a `driver`, which sends the pull requests
+// of `pull` on a connection from `pool`.
 mod api;
 mod backend;
 mod browse;

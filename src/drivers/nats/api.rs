@@ -1,4 +1,7 @@
-//! The requests of JetStream's API, and the parts of their replies that matter here.
+//! Makes JetStream API requests, and parses the fields of their JSON replies that the driver needs.
+//!
+//! Fields have the names of the JSON API, so renaming one changes what is read. Errors in replies are mapped in
+//! `errors`.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -21,16 +24,16 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The time after which a question is asked again. During an election, no server answers it.
+/// The time after which an idempotent request is sent again. During a leader election, no server replies to it.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a message is sent again to a stream without a leader.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time for which [`Api::retry_during_election`] waits for a leader. A planned change takes far less.
+/// How long [`Api::retry_during_election`] waits for a leader. A planned leader change takes far less.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The entry in the metadata of a consumer or a stream that names the source of a claim or of a subscription.
+/// The metadata key, on a consumer or a stream, that names the owner of an exclusive queue (a claim or a subscription).
 pub(super) const OWNER: &str = "windlass_owner";
 
 /// The settings of a stream. A limit of 0 or less means no limit.
@@ -66,7 +69,7 @@ pub(super) struct Stream {
     pub(super) is_in_cluster: bool,
 }
 
-/// The messages that a stream has.
+/// The `state` in a stream's info: the messages that it holds now.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct StreamState {
@@ -77,7 +80,7 @@ pub(super) struct StreamState {
     /// The number of gaps between the first sequence and the last one.
     pub(super) num_deleted: u64,
     pub(super) consumer_count: usize,
-    /// The time at which the oldest one has arrived, in the format of RFC 3339.
+    /// The arrival time of the oldest message, in RFC 3339 format.
     pub(super) first_ts: String,
 }
 
@@ -102,6 +105,7 @@ impl Stream {
         self.subjects.contains(&names::subject(&self.name))
     }
 
+    /// Returns true for the stream of a claimed queue, which has a single owner. See [`claims`](super::claims).
     pub(super) fn is_claim(&self) -> bool {
         self.retention == "interest" && self.subjects.contains(&names::claim_subject(&self.name))
     }
@@ -136,6 +140,7 @@ impl From<StreamInfo> for Stream {
     }
 }
 
+/// The reply to `CONSUMER.INFO`.
 #[derive(Deserialize)]
 pub(super) struct Consumer {
     pub(super) name: String,
@@ -167,8 +172,14 @@ impl Consumer {
     pub(super) fn owner(&self) -> Option<&str> {
         self.config.metadata.get(OWNER).map(String::as_str)
     }
+
+    /// Returns how long ago `time` was, by the server's clock.
+    pub(super) fn since(&self, time: Option<SystemTime>) -> Option<Duration> {
+        Some(self.ts?.duration_since(time?).unwrap_or_default())
+    }
 }
 
+/// A sequence pair of a consumer.
 #[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct Position {
     /// The number of the delivery. Each redelivery has a new one.
@@ -206,6 +217,7 @@ pub(super) struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
+    /// Returns `ack_wait`.
     pub(super) fn lease(&self) -> Duration {
         Duration::from_nanos(self.ack_wait.try_into().unwrap_or(0))
     }
@@ -243,7 +255,7 @@ fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {
     STANDARD.decode(String::deserialize(json)?).map(Into::into).map_err(serde::de::Error::custom)
 }
 
-/// The reply of a stream to a new message.
+/// The reply with which a stream confirms a publish.
 #[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct PubAck {
     pub(super) seq: u64,
@@ -264,7 +276,7 @@ impl Api<'_> {
         Error::new(kind, self.operation).with_message(text)
     }
 
-    /// Sends a request without a time limit, and reads the JSON of its reply.
+    /// Sends a request without a timeout, and reads the JSON of its reply.
     async fn request<T: DeserializeOwned>(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<T> {
         #[derive(Deserialize)]
         struct Outcome {
@@ -285,7 +297,7 @@ impl Api<'_> {
         }
     }
 
-    /// Repeats a step that stores messages through a planned change of the leader.
+    /// Runs `store`, and repeats it while its request has no responders, as during a planned leader change.
     pub(super) async fn retry_during_election<T, F: Future<Output = Result<T>>>(
         self,
         store: impl Fn() -> F,
@@ -302,7 +314,7 @@ impl Api<'_> {
         }
     }
 
-    /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
+    /// Publishes a message, and waits without a timeout until a stream has stored it. Returns its sequence.
     pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<u64> {
         Ok(self.confirm(subject, headers, body).await?.ok_or_else(|| reserved_key(self.operation))?.seq)
     }
@@ -327,7 +339,7 @@ impl Api<'_> {
         }
     }
 
-    /// Calls an endpoint. Returns `None` for an error with one of the `expected` codes.
+    /// Calls an API endpoint, within [`REPLY_TIMEOUT`]. Returns `None` for an error with one of the `expected` codes.
     async fn call<T: DeserializeOwned>(
         self,
         endpoint: String,
@@ -360,6 +372,8 @@ impl Api<'_> {
         Err(self.error(ErrorKind::Timeout, text))
     }
 
+    /// Adds advice to a "no responders" error. If JetStream is unavailable on this server, also moves later calls to
+    /// another.
     fn explain(self, error: Error) -> Error {
         if Refusal::is(&error, &[Refusal::UNAVAILABLE]) {
             self.session.try_another_server();
@@ -461,7 +475,7 @@ impl Api<'_> {
         let create =
             self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS]);
         // If several processes create it at once, a cluster of version 2.10 can reply to only one. The request has the
-        // time limit, and reports an error that lasts.
+        // timeout, and reports an error that lasts.
         let appear = async {
             SystemClock.sleep(RESEND_INTERVAL).await;
             while !matches!(self.stream(name).await, Ok(Some(_))) {

@@ -1,4 +1,6 @@
-//! The methods of a broker.
+//! Implements [`Backend`] and [`Tools`] for NATS, by passing each call to the module for its job.
+//!
+//! Calls that a program can make right after connecting go through [`Startup`], which waits until JetStream is ready.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -32,14 +34,10 @@ use crate::error::{Chain, Escaped, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
 
-struct Nats {
-    startup: Startup,
-    /// Serves all calls except those of sources.
-    connection: Arc<Reconnecting<Session>>,
-    pool: Arc<Pool>,
-    publisher: Publisher,
-    owners: Arc<Owners<NatsRegistry>>,
-}
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The time between two warnings that JetStream is not ready.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let (dialer, startup) =
@@ -52,6 +50,17 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let owners = Owners::new(NatsRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease);
     let publisher = Publisher::new(Arc::clone(&connection), Arc::clone(&owners), endpoint.publish_timeout);
     Ok(Broker::new(Nats { startup, connection, pool: Pool::new(servers), publisher, owners }))
+}
+
+struct Nats {
+    startup: Startup,
+    /// Serves all calls except those of sources.
+    connection: Arc<Reconnecting<Session>>,
+    /// The connections of the sources.
+    pool: Arc<Pool>,
+    publisher: Publisher,
+    /// Renews the leases of this broker's exclusive queues.
+    owners: Arc<Owners<NatsRegistry>>,
 }
 
 impl Nats {
@@ -287,16 +296,10 @@ impl Tools for Nats {
     }
 }
 
-// JOINED: Repeats the first calls of a broker whose server answers before its JetStream is ready.
-// JOINED:
-// JOINED: A cluster accepts connections before it has elected its leaders. A check while connecting would need another
-// JOINED: permission, so the calls wait instead.
-
-const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// The time between two warnings.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
+/// Retries the first calls to a server that accepts connections before its JetStream is ready.
+///
+/// A cluster accepts connections before it has elected its leaders. Checking for that while connecting would need
+/// another permission, so the calls wait instead.
 pub(super) struct Startup {
     /// The end of `startup_timeout_ms`. `None` stands for no limit.
     end: Option<Instant>,
@@ -311,7 +314,7 @@ impl Startup {
         Self { end: timeout.map(|timeout| after(SystemClock.now(), timeout)), served_at: OnceLock::new() }
     }
 
-    /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own time limit applies.
+    /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own timeout applies.
     pub(super) async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
     }
@@ -335,6 +338,8 @@ impl Startup {
         }
     }
 
+    /// Returns true once the startup timeout has expired. Without one, retries end [`STARTUP_LIMIT`] after the first
+    /// served call.
     fn is_over(&self) -> bool {
         let end = self.end.or_else(|| self.served_at.get().map(|time| after(*time, STARTUP_LIMIT)));
         end.is_some_and(|end| end <= SystemClock.now())

@@ -1,4 +1,8 @@
-//! Lists queues, and counts and reads their waiting messages without a delivery.
+//! Lists queues, and counts, reads and changes their waiting messages without delivering them.
+//!
+//! Messages are read from the stream by sequence, so no consumer moves and no attempt is counted. The server does not
+//! list unacked messages, so [`Unacked`] infers their state. A queue on a shared stream also has a redrive queue (see
+//! [`redrive_queue`]), whose messages are counted and listed with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -23,6 +27,18 @@ use crate::error::{Error, ErrorKind, Result};
 /// The limits for the requests that run at once while browsing: their number, and the expected size of their replies.
 const MAX_REQUESTS: usize = 128;
 const MAX_BYTES: usize = 4 << 20;
+
+/// The time within which a process replaces a pull that has expired.
+const PULL_GAP: Duration = Duration::from_millis(200);
+
+/// The time without a delivery or a renewal after which it is unknown whether any message with a long lease still runs.
+const LONG_SILENCE: Duration = Duration::from_secs(45);
+
+/// The time that the server gets to redeliver a message after its lease has expired.
+const MARGIN: Duration = Duration::from_secs(1);
+
+/// The number of messages that are changed at once.
+const MAX_CONCURRENT_CHANGES: usize = 16;
 
 /// Returns an entry for each durable pull consumer.
 pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
@@ -125,6 +141,7 @@ pub(super) fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
     times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default())
 }
 
+/// Passes the messages that `visitor` asks for to it, starting with those of the redrive queue.
 pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) -> Result<()> {
     let (main, redriven) = Queue::inspect(api, names).await?;
     let part = visitor.part();
@@ -164,7 +181,7 @@ enum MessageState {
     Scheduled,
 }
 
-/// One stream of a queue.
+/// Reads one stream of a queue: `queue` is either `main` or its redrive queue.
 struct Reader<'a> {
     api: Api<'a>,
     names: &'a Names,
@@ -261,14 +278,7 @@ async fn read(
     Ok(found)
 }
 
-// JOINED: Finds the consumers of a queue, and their progress.
-
-/// The time within which a process replaces a pull that has expired.
-const PULL_GAP: Duration = Duration::from_millis(200);
-
-/// After this time without a delivery or a renewal, a long lease leaves open if any message runs.
-const LONG_SILENCE: Duration = Duration::from_secs(45);
-
+/// Returns the counts of a queue, whether it has consumers, and their progress.
 pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
     let (mut main, mut redriven) = Queue::inspect(api, names).await?;
     if main.consumer.num_ack_pending > 0 && Unacked::of(&main.consumer) == Unacked::Abandoned {
@@ -298,7 +308,7 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
     })
 }
 
-/// Moves unacked messages to the number to which they belong.
+/// Moves `count` unacked messages out of `in_flight` if they are really delayed or ready, and marks the estimates.
 fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
     let Survey { stats, estimates, hides_retries, .. } = survey;
     // Dead letters all count as ready.
@@ -327,11 +337,11 @@ fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
 fn exhausted(Queue { stream, consumer }: &Queue) -> Option<Remark> {
     let may_strand =
         stream.is_work_queue() && stream.content.consumer_count == 1 && consumer.config.max_deliver > 0;
-    // The two replies are a moment apart, so only those of a resting queue can be compared.
-    let is_resting =
+    // The two replies are a moment apart, so only those of an idle queue can be compared.
+    let is_idle =
         consumer.num_pending + consumer.num_ack_pending == 0 && Unacked::of(consumer) != Unacked::Mixed;
     let count = stream.content.messages.unsigned_abs();
-    (may_strand && is_resting && !stream.allow_msg_schedules && count > 0).then(|| {
+    (may_strand && is_idle && !stream.allow_msg_schedules && count > 0).then(|| {
         Remark::Other(format!(
             "{count} undeliverable messages remain in the stream, because they reached `max_deliver` or do \
              not match any consumer's filter; read them with `nats stream view`"
@@ -339,6 +349,7 @@ fn exhausted(Queue { stream, consumer }: &Queue) -> Option<Remark> {
     })
 }
 
+/// Returns whether a process consumes any of these queues.
 fn presence(queues: &[&Queue]) -> Presence {
     if queues.iter().any(|queue| queue.consumer.num_waiting > 0) {
         return Presence::Present;
@@ -391,14 +402,10 @@ async fn oldest_unacked(
     }
 }
 
-// JOINED: Finds out what has become of the unacked messages of a consumer. Does no I/O.
-// JOINED:
-// JOINED: The server counts running messages, waiting retries and those of a killed process as one number. But a process that holds
-// JOINED: a message renews it within its lease, and the server shows the time of the last delivery or renewal.
-
-/// The time that the server gets to deliver a message again after its lease.
-const MARGIN: Duration = Duration::from_secs(1);
-
+/// The likely state of a consumer's unacked messages.
+///
+/// The server counts running messages, waiting retries and those of a killed process as one number. But a process that
+/// holds a message renews it within its lease, and the server shows the time of the last delivery or renewal.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Unacked {
     /// Some may be in flight.
@@ -435,18 +442,6 @@ impl Unacked {
     }
 }
 
-impl Consumer {
-    /// Returns the age of a time by the clock of the server.
-    pub(super) fn since(&self, time: Option<SystemTime>) -> Option<Duration> {
-        Some(self.ts?.duration_since(time?).unwrap_or_default())
-    }
-}
-
-// JOINED: Deletes waiting messages and ends their delays, without a delivery.
-
-/// The number of messages that are changed at once.
-const MAX_CONCURRENT_CHANGES: usize = 16;
-
 /// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
 pub(super) fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
     match i64::try_from(sequence) {
@@ -460,6 +455,7 @@ pub(super) fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delive
     }
 }
 
+/// Deletes waiting messages or ends their delays, and returns how many have changed. `keys` are from [`storage_key`].
 pub(super) async fn change_messages(
     api: Api<'_>,
     names: &Names,
@@ -475,6 +471,7 @@ pub(super) async fn change_messages(
         .await
 }
 
+/// Returns false if the message is gone, or has been delivered since the scan, or the change does not apply to it.
 async fn change_message(
     api: Api<'_>,
     names: &Names,

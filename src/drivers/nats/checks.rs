@@ -1,4 +1,8 @@
-//! Refuses consumers and streams whose settings would lose messages, and warns of those that hold them up.
+//! The rules for stream and consumer settings. Does no I/O.
+//!
+//! Some rules return an error, for settings with which a source would lose messages. The `add_*` functions only warn.
+//! `queues` applies the rules when a source opens, and `driver::checker` repeats them while it runs, because an operator
+//! can edit the settings at any time.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +20,7 @@ pub(super) enum Role {
 }
 
 impl Role {
+    /// Returns the subject under which [`Findings`] reports this queue.
     pub(super) fn subject(self) -> &'static str {
         match self {
             Self::DeadLetters => "dead-letter queue",
@@ -23,7 +28,7 @@ impl Role {
         }
     }
 
-    /// Returns the result of a fault in such a queue.
+    /// Returns what a fault in such a queue leads to, for a warning.
     pub(super) fn consequence(self) -> &'static str {
         match self {
             Self::DeadLetters => "dead-lettering will fail",
@@ -81,7 +86,8 @@ pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
     first(faults).map_or(Ok(()), |fault| Err(unsupported(describe(consumer, fault))))
 }
 
-/// Returns a fault that only becomes worse if an open source stops.
+/// Returns a fault that prevents opening, but is only a warning for an open source, because stopping would make it
+/// worse.
 fn consumer_risk(config: &ConsumerConfig) -> Option<&'static str> {
     first([
         (
@@ -102,6 +108,7 @@ fn consumer_risk(config: &ConsumerConfig) -> Option<&'static str> {
     ])
 }
 
+/// Returns the text of the first fault that applies.
 fn first<const N: usize>(faults: [(bool, &str); N]) -> Option<&str> {
     faults.into_iter().find_map(|(applies, text)| applies.then_some(text))
 }
@@ -116,7 +123,8 @@ pub(super) fn filters(config: &ConsumerConfig) -> Vec<&str> {
     filters.map(String::as_str).filter(|filter| !filter.is_empty()).collect()
 }
 
-/// Adds the warnings for a consumer that was `before` when its source opened. `lease` is the setting of the user.
+/// Adds the warnings for a consumer. `before` is its state when the source opened, and `lease` is the user's
+/// `lease_ms`.
 pub(super) fn add_consumer_warnings(
     consumer: &Consumer,
     before: &Consumer,
@@ -150,7 +158,7 @@ pub(super) fn add_consumer_warnings(
     }
 }
 
-/// Returns true if new messages wait for a place under `max_ack_pending`.
+/// Returns true if `max_ack_pending` is reached, and new messages wait because of it.
 pub(super) fn is_full(consumer: &Consumer) -> bool {
     let limit = u64::try_from(consumer.config.max_ack_pending).unwrap_or(0);
     (1..=consumer.num_ack_pending).contains(&limit) && consumer.num_pending > 0
@@ -310,6 +318,7 @@ pub(super) fn add_target_warnings(role: Role, stream: &Stream, origin: &Stream, 
     }
 }
 
+/// Returns the fault of a stream that discards old messages, instead of refusing new ones, when it is full.
 fn limit_fault(stream: &Stream) -> Option<&'static str> {
     let makes_room = (stream.max_msgs > 0 || stream.max_bytes > 0) && stream.discard != "new";
     if makes_room && stream.allow_msg_schedules {

@@ -1,11 +1,15 @@
-//! Opens the stream of a claim for messages, finds out if it has an owner, and removes one that has none.
+//! Opens the stream of a claimed queue for messages, finds its owner, and deletes the stream if it has none.
 //!
-//! Without a consumer, such a stream confirms messages and drops them. So it gets its subjects after its consumers. The
-//! server cannot delete a stream by itself, so that of a crashed owner stays until a process removes it or takes it over.
+//! A claimed queue (from `Broker::claim`) belongs to one process. It is an interest stream with two consumers, which
+//! the server deletes when the owner stops renewing them: the *reader* delivers the messages, and the *lease* is the
+//! lock. Their metadata names the owner. `exclusive` creates and renews both.
 //!
-//! The sequences of a claimed queue start above 10¹⁵. The metadata of its stream names the owner in `windlass_owner`, and the
-//! first sequence for that owner in `windlass_first_sequence`. The stream gets its subjects for messages only when its
-//! consumers exist. A cleanup removes these subjects 2 s before it deletes the stream.
+//! Without a consumer, an interest stream confirms messages and drops them. So it gets its subjects only after its
+//! consumers exist. The server cannot delete a stream by itself, so that of a crashed owner stays until a process
+//! removes it or takes it over. A removal takes the subjects away 2 s before it deletes the stream.
+//!
+//! The sequences of a claimed queue start above 10¹⁵. The stream's metadata names the owner in `windlass_owner`, and
+//! the first sequence for that owner in `windlass_first_sequence`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,9 +17,9 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::api::{Api, Consumer, OWNER, Stream};
+use super::errors::lost_exclusive_queue;
 use super::message::HeaderBlock;
 use super::names::{self, CLAIM_CONSUMER};
-use super::queues::lost;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
@@ -25,14 +29,17 @@ pub(super) const LOWEST_SEQUENCE: u64 = 1_000_000_000_000_000;
 /// The entry in the metadata of a stream with the first sequence that its owner receives.
 const FIRST_SEQUENCE: &str = "windlass_first_sequence";
 
-/// The time limit within which a publisher checks a confirmed message.
+/// The timeout for a publisher's check that a confirmed message has reached an owner. A removal waits this long for
+/// such checks.
 pub(super) const OWNER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The start of the name under which a process holds a claim while it deletes the stream, and the lease for that.
+/// The prefix of the owner name with which a process holds the lease while it deletes the stream, and the length of
+/// that lease.
 const REMOVER: &str = "remover-";
 pub(super) const REMOVAL_LEASE: Duration = Duration::from_secs(5);
 
-/// The time limit for a lease to end after the consumer of its owner, or for a new owner to create that consumer.
+/// How long to wait for another owner's lease that has no reader: it either expires, or its new owner creates the
+/// reader.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before a lease is tried again.
@@ -84,7 +91,9 @@ pub(super) async fn take_lease(
     }
 }
 
-/// The filter also keeps delayed messages and parts in the stream, because no other consumer has an interest in them.
+/// Creates the lease consumer unless it exists, and returns its owner.
+///
+/// Its filter also keeps delayed messages and parts in the stream, because no other consumer has an interest in them.
 async fn create_lease(
     api: Api<'_>,
     stream: &str,
@@ -116,7 +125,8 @@ pub(super) async fn live_reader(api: Api<'_>, stream: &str, consumer: &str) -> R
 pub(super) async fn open(api: Api<'_>, stream: &str, owner: &str) -> Result<()> {
     let (reader, found) = tokio::try_join!(api.consumer(stream, CLAIM_CONSUMER), api.stream(stream))?;
     let is_ours = |(reader, found): &(Consumer, Stream)| reader.owner() == Some(owner) && found.is_claim();
-    let (reader, mut found) = reader.zip(found).filter(is_ours).ok_or_else(|| lost(api.operation, stream))?;
+    let (reader, mut found) =
+        reader.zip(found).filter(is_ours).ok_or_else(|| lost_exclusive_queue(api.operation, stream))?;
     // Before 2.10.28, a restart empties a stream that still has the message with its `first_seq`. So no message gets it.
     if found.content.last_seq < found.first_seq {
         let headers = HeaderBlock::for_stream(stream).end();
@@ -152,6 +162,7 @@ pub(super) fn first_owned_sequence(reader: &Consumer, stream: &Stream) -> u64 {
     if is_at_start { recorded.max(reader.delivered.stream_seq + 1) } else { recorded }
 }
 
+/// Returns true if `owner` holds the lease only to delete the stream.
 pub(super) fn is_remover(owner: &str) -> bool {
     owner.starts_with(REMOVER)
 }

@@ -1,4 +1,9 @@
-//! One connection: sends requests, passes each reply to its caller, and notices a silent server.
+//! Connects to a NATS server, and multiplexes requests and replies over the socket.
+//!
+//! - [`Session`] is one open connection. Its task reads and writes the socket, passes each reply to its caller, and
+//!   pings a silent server. A lost session stays lost, and [`Reconnecting`] opens the next one.
+//! - [`Servers`] chooses a server, among those of the URL and those that the cluster has announced.
+//! - [`handshake`] opens the socket: it reads the server's `INFO`, starts TLS, logs in, and subscribes to replies.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -40,13 +45,29 @@ use crate::network::socket::{self, Socket};
 use crate::network::tls::{Encryption, Trust};
 use crate::network::url::{Address, Host, invalid};
 
-/// The time limit for one reply.
+/// The timeout for one reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After this time without a byte, the server gets a ping. After the same time again, the connection counts as lost.
 const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 const READ_BUFFER: usize = 64 * 1024;
+
+/// The timeout for connecting to one server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after which the next server is tried beside a silent one. It is shorter for announced servers, because a
+/// client outside the network of the cluster reaches none of them.
+const LISTED_HEAD_START: Duration = Duration::from_secs(1);
+const ANNOUNCED_HEAD_START: Duration = Duration::from_millis(250);
+
+const MAX_ANNOUNCED: usize = 32;
+
+/// The number of the subscription that receives all replies.
+pub(super) const REPLIES: u64 = 0;
+
+/// The number of pings that end the handshake. A second `INFO` comes between their pongs.
+const PINGS: usize = 2;
 
 /// Creates a connection that opens at its first use. `purpose` is a word for the log.
 pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Reconnecting<Session> {
@@ -57,6 +78,7 @@ pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Recon
 /// An open connection. Dropping it closes the socket.
 pub(super) struct Session {
     pub(super) options: Arc<Options>,
+    /// The server's `INFO` at the end of the handshake.
     pub(super) server: ServerInfo,
     inbox: String,
     shared: Arc<Shared>,
@@ -69,9 +91,14 @@ struct Shared {
     servers: Arc<Servers>,
     server: Server,
     state: Mutex<State>,
+    /// Wakes the writer. Notify it after each append to [`State::output`].
     has_output: Notify,
 }
 
+/// The mutable state of a session, behind [`Shared::state`].
+///
+/// A request is appended to `output` and added to `waiters` under one lock, so its reply always finds its waiter.
+/// Requests reach the server in the order in which they took the lock. Once `end` is set, new requests fail at once.
 #[derive(Default)]
 struct State {
     output: Output,
@@ -86,6 +113,7 @@ struct State {
     end: Option<Error>,
 }
 
+/// A request that waits for its replies.
 struct Waiter {
     operation: &'static str,
     /// The server names only the subject if it denies a request.
@@ -93,6 +121,7 @@ struct Waiter {
     sink: Sink,
 }
 
+/// The channel for the reply to an ordinary request, or for the messages and the status of a pull request.
 enum Sink {
     One(oneshot::Sender<Result<Frame>>),
     Many(mpsc::Sender<Result<Frame>>),
@@ -132,7 +161,7 @@ impl Session {
         }
     }
 
-    /// Sends a request at once. The caller sets the time limit for its reply.
+    /// Sends a request at once. The caller sets the timeout for its reply.
     pub(super) fn send(
         &self,
         operation: &'static str,
@@ -197,6 +226,7 @@ impl Session {
         self.shared.ping().await.map_err(ended)
     }
 
+    /// Queues a request for the writer, and returns its number. That is the last token of its reply subject.
     fn start(&self, waiter: Waiter, headers: &[u8], body: Bytes) -> u64 {
         let mut state = self.shared.lock();
         state.last_number += 1;
@@ -366,6 +396,7 @@ impl Shared {
         }
     }
 
+    /// Makes new calls use another connection, and lets those in progress finish on this one.
     fn leave(&self, reason: &'static str) {
         self.lock().is_leaving = true;
         tracing::info!(
@@ -429,18 +460,6 @@ impl Shared {
     }
 }
 
-// JOINED: Chooses a server: among those of the URL, and those that their cluster has announced.
-
-/// The time limit for connecting to one server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time after which the next server is tried beside a silent one. It is shorter for announced servers, because a
-/// client outside the network of the cluster reaches none of them.
-const LISTED_HEAD_START: Duration = Duration::from_secs(1);
-const ANNOUNCED_HEAD_START: Duration = Duration::from_millis(250);
-
-const MAX_ANNOUNCED: usize = 32;
-
 /// The state that all connections of one broker share.
 pub(super) struct Servers {
     pub(super) options: Arc<Options>,
@@ -448,6 +467,7 @@ pub(super) struct Servers {
     known: Mutex<Known>,
 }
 
+/// What the connections have learned about the servers.
 #[derive(Default)]
 struct Known {
     /// The servers of the last announcement that are not in the URL.
@@ -465,7 +485,7 @@ impl Servers {
         self.known.lock()
     }
 
-    /// Connects to the first server that answers.
+    /// Connects to the first server that replies.
     pub(super) async fn connect(&self) -> Result<Opened> {
         let auth = &ClientAuth::load(&self.options).await?;
         let candidates = self.candidates();
@@ -541,22 +561,14 @@ fn tls_name(address: &Address, origin: &Server, is_encrypted: bool) -> Option<St
     Some(if has_own_name { &address.name } else { trusted }.clone())
 }
 
-// JOINED: Opens a socket to one server: reads its greeting, starts TLS, logs in, and subscribes to replies.
-
-/// The number of the subscription that receives all replies.
-pub(super) const REPLIES: u64 = 0;
-
-/// The number of pings that end the handshake. A second greeting comes between their answers.
-const PINGS: usize = 2;
-
-/// The greeting of a server.
+/// The fields of a server's `INFO` operation.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ServerInfo {
     version: String,
     /// The limit for the headers and the body of a message together.
     pub(super) max_payload: usize,
-    /// The domain of JetStream, if the server has one.
+    /// The JetStream domain, if the server has one.
     pub(super) domain: String,
     tls_required: bool,
     tls_available: bool,
@@ -581,12 +593,13 @@ impl ServerInfo {
     }
 }
 
+/// The fields of the `CONNECT` operation.
 #[derive(Serialize)]
 struct Connect<'a> {
     name: &'a str,
     lang: &'static str,
     version: &'static str,
-    /// With 1, the server sends more greetings: for a lower `max_payload` of the account, and when its cluster changes.
+    /// With 1, the server sends further `INFO`s: for a lower `max_payload` of the account, and when its cluster changes.
     protocol: u8,
     verbose: bool,
     headers: bool,
@@ -603,7 +616,7 @@ pub(super) struct Server {
     pub(super) tls_name: Option<String>,
 }
 
-/// The current login and certificates. Load them for each connect, because they are replaced.
+/// The current login and certificates. Load them for each connect, because they can be rotated.
 pub(super) struct ClientAuth {
     login: Login,
     encryption: Option<Encryption>,
@@ -629,7 +642,7 @@ pub(super) struct Opened {
     pub(super) socket: Socket,
     /// The bytes that have arrived after the handshake.
     pub(super) input: BytesMut,
-    /// Has a certified name if the connection is encrypted.
+    /// Has a `tls_name` if the connection is encrypted.
     pub(super) server: Server,
     pub(super) info: ServerInfo,
     /// True if `info` has arrived through TLS.
@@ -638,7 +651,7 @@ pub(super) struct Opened {
     pub(super) inbox: String,
 }
 
-/// Connects. The caller sets the time limit.
+/// Connects. The caller sets the timeout.
 pub(super) async fn handshake(options: &Options, auth: &ClientAuth, server: &Server) -> Result<Opened> {
     let name = server.tls_name.as_ref().unwrap_or(&server.address.name);
     let mut socket = socket::open(&server.address, None).await?;
@@ -679,7 +692,7 @@ pub(super) async fn handshake(options: &Options, auth: &ClientAuth, server: &Ser
     sent.map(|()| Opened { socket, input, server, info, is_info_encrypted, inbox }).map_err(io_error)
 }
 
-/// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
+/// Returns the first operations of a client. The server replies to the pings at the end if it accepts the others.
 fn connect_operations(name: &str, login: Login, inbox: &str) -> Result<Output> {
     let connect = Connect {
         name,
@@ -716,9 +729,8 @@ async fn next_operation(socket: &mut Socket, input: &mut BytesMut) -> Result<Ope
     }
 }
 
-// JOINED: The fields with which a client logs in: a password, a token, or the signature of a credentials file.
-
-/// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
+/// The credentials in `CONNECT`: a password, a token, or the signature of a `creds` file. An empty field counts as
+/// missing.
 #[derive(Clone, Default, Serialize)]
 pub(super) struct Login {
     user: String,
@@ -737,7 +749,7 @@ impl Login {
         let login = options.creds.as_deref().map(read_creds).transpose()?.unwrap_or_default();
         Ok(match options.endpoint.login().await? {
             Credentials { user: Some(user), password: Some(pass) } => Self { user, pass, ..login },
-            // Other clients of NATS take a single word before the host for a token, too.
+            // Other NATS clients take a single word before the host for a token, too.
             Credentials { user, password } => {
                 Self { auth_token: password.or(user).unwrap_or_default(), ..login }
             }

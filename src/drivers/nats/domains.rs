@@ -1,7 +1,8 @@
-//! Finds a twin: a consumer with the same names in another domain of JetStream.
+//! Detects a name collision: a stream and a consumer with the same names in another JetStream domain.
 //!
-//! The subject for acks names only the stream and the consumer, and leaf nodes pass it on. So each ack also reaches
-//! the twin, which deletes its own message with that sequence.
+//! The ack subject names only the stream and the consumer, and leaf nodes pass it on. So each ack would also reach the
+//! other consumer, which deletes its own message with that sequence. To find such a consumer, this module sends an
+//! in-progress ack for a message that does not exist, and counts the replies.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// A sequence that no stream reaches.
 const NO_SEQUENCE: u64 = 1 << 60;
 
-/// Returns an error if a consumer that exists has a twin.
+/// Returns an error if an existing consumer has a namesake in another domain, so that a probe gets two replies.
 pub(super) async fn check_existing(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     // While a leader changes, both the old and the new one can reply.
     for _ in 0..2 {
@@ -50,7 +51,7 @@ async fn check_absent(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> 
     Err(collision_error(api, stream, consumer))
 }
 
-/// Returns the subject for acks of a message that does not exist.
+/// Returns the ack subject of a message that does not exist.
 pub(super) fn probe(stream: &str, consumer: &str) -> Bytes {
     format!("$JS.ACK.{stream}.{consumer}.1.{NO_SEQUENCE}.{NO_SEQUENCE}.1.0").into()
 }

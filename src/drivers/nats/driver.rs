@@ -1,4 +1,8 @@
-//! Fetches and settles the messages of one queue.
+//! Implements [`Driver`] for one queue.
+//!
+//! [`NatsDriver`] adapts the engine's calls to a [`Receiver`], which fetches from the queue and from its redrive queue,
+//! and waits for their messages. Two child modules work on the receiver's state: [`settle`] sends acks and naks, and
+//! [`checker`] runs the periodic check. The pull requests themselves are in `pull`.
 
 mod checker;
 mod settle;
@@ -17,6 +21,7 @@ use self::settle::{Settler, is_nak};
 use super::api::{Api, Stream};
 use super::connection::Session;
 use super::durable::{AckMetadata, Durable, Epoch};
+use super::errors::lost_exclusive_queue;
 use super::message::{Location, is_marker};
 use super::names::{DEFAULT_GROUP, Names, redrive_queue};
 use super::pool::PooledConnection;
@@ -42,6 +47,82 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two reads of a consumer that only naks cause.
 const NAK_CHECK_GAP: Duration = Duration::from_millis(50);
 
+/// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
+/// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.
+const FETCH_WAIT: Duration = Duration::from_millis(200);
+
+/// The first version of the server that keeps a redelivery, and its count, if a request has no room for it.
+const WATCHING_SINCE: [u32; 3] = [2, 10, 16];
+
+/// The time for which an ordered source only fetches, after it has found unacked messages.
+const UNACKED_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time between two fetches from an empty redrive queue, and the time for which each one holds up the main queue.
+const REDRIVE_INTERVAL: Duration = Duration::from_secs(1);
+const REDRIVE_WAIT: Duration = Duration::from_millis(10);
+
+/// The time for which the dead letters of an exclusive queue share one search for their queue.
+const PREPARED_TIME: Duration = Duration::from_secs(1);
+
+/// The header that takes the place of the body if a consumer has `headers_only`.
+const BODY_SIZE: &str = "Nats-Msg-Size";
+
+/// The header of a [per-message TTL](https://docs.nats.io/learn/jetstream/message-ttl): seconds, a duration such as
+/// `1h30m`, or `never`.
+const TTL_HEADER: &str = "Nats-TTL";
+
+/// The facts that the deliveries of one fetch share.
+pub(super) struct Batch {
+    pub(super) puller: Arc<Puller>,
+    /// The connection on which the batch has arrived. After a reconnect, the server may have forgotten it.
+    pub(super) session: Weak<Session>,
+    /// The time at which the pull request was sent. The leases count from here.
+    asked_at: Instant,
+    pub(super) arrived_at: Instant,
+    pub(super) epoch: Arc<Epoch>,
+}
+
+/// One delivery.
+pub(super) struct Delivered {
+    pub(super) batch: Arc<Batch>,
+    /// Shares its bytes with the message.
+    pub(super) frame: Frame,
+    pub(super) metadata: AckMetadata,
+    /// The sequences of its parts, which are deleted after the ack.
+    pub(super) parts: Vec<u64>,
+    /// True once the dead-letter queue has a copy. Then each further action only acks the message.
+    pub(super) is_copied: AtomicBool,
+    /// The time at which the request for the message, or its last renewal, was sent.
+    pub(super) leased_at: Mutex<Instant>,
+}
+
+impl Delivered {
+    pub(super) fn durable(&self) -> &Durable {
+        &self.batch.puller.durable
+    }
+
+    pub(super) fn sequence(&self) -> u64 {
+        self.metadata.position.stream_seq
+    }
+
+    /// Returns true if the consumer was replaced or reset since this delivery, so that it must not be acked.
+    pub(super) fn is_forgotten(&self) -> bool {
+        self.batch.epoch.has_forgotten(self.sequence())
+    }
+}
+
+pub(super) type Token = Arc<Delivered>;
+
+/// The faults that the last check has found outside of the consumers. While one is set, the affected settlements fail.
+#[derive(Clone, Default)]
+pub(super) struct Hazards {
+    /// Acks would also reach a consumer in [another domain](super::domains). This also stops fetching.
+    pub(super) acks: Option<Error>,
+    /// The dead-letter queue would lose messages.
+    pub(super) dead_letters: Option<Error>,
+}
+
+/// A running fetch. It owns its state, so that it can outlive one call of [`Driver::fetch`].
 type Transfer = BoxFuture<'static, Result<Vec<(Message, Token)>>>;
 
 pub(super) struct NatsDriver {
@@ -50,6 +131,7 @@ pub(super) struct NatsDriver {
     checker: Checker,
     /// The transfer that the last fetch has left, and the time at which it is dropped.
     unfinished: Mutex<Option<(Transfer, Instant)>>,
+    /// The earliest time at which a nak reads the consumer again, to see if it has got a `max_deliver`.
     next_nak_check: Mutex<Instant>,
     /// True if the last fetch has ended with a redelivery, so that others may wait behind it.
     is_among_requeued: AtomicBool,
@@ -68,6 +150,7 @@ impl NatsDriver {
         })
     }
 
+    /// Starts a fetch, or resumes the unfinished one. Returns no messages if it takes longer than [`FETCH_TIMEOUT`].
     async fn transfer(&self, limits: Fetch) -> Result<Vec<(Message, Token)>> {
         let unfinished = self.unfinished.lock().take().filter(|(_, end)| SystemClock.now() < *end);
         let (mut transfer, is_resumed): (Transfer, _) = match unfinished {
@@ -196,83 +279,18 @@ impl Driver for NatsDriver {
     }
 }
 
-// JOINED: Receives the messages of a queue and of its redrive queue, and waits for them.
-
-/// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
-/// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.
-const FETCH_WAIT: Duration = Duration::from_millis(200);
-
-/// The first version of the server that keeps a redelivery, and its count, if a request has no room for it.
-const WATCHING_SINCE: [u32; 3] = [2, 10, 16];
-
-/// The time for which an ordered source only fetches, after it has found unacked messages.
-const UNACKED_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The time between two fetches from an empty redrive queue, and the time for which each one holds up the main queue.
-const REDRIVE_INTERVAL: Duration = Duration::from_secs(1);
-const REDRIVE_WAIT: Duration = Duration::from_millis(10);
-
-/// The time for which the dead letters of an exclusive queue share one search for their queue.
-const PREPARED_TIME: Duration = Duration::from_secs(1);
-
-/// The header that takes the place of the body if a consumer has `headers_only`.
-const BODY_SIZE: &str = "Nats-Msg-Size";
-
-/// The facts that the deliveries of one fetch share.
-pub(super) struct Batch {
-    pub(super) puller: Arc<Puller>,
-    pub(super) session: Weak<Session>,
-    asked_at: Instant,
-    pub(super) arrived_at: Instant,
-    pub(super) epoch: Arc<Epoch>,
-}
-
-/// One delivery.
-pub(super) struct Delivered {
-    pub(super) batch: Arc<Batch>,
-    /// Shares its bytes with the message.
-    pub(super) frame: Frame,
-    pub(super) metadata: AckMetadata,
-    /// The sequences of its parts, which are deleted after the ack.
-    pub(super) parts: Vec<u64>,
-    /// True once the dead-letter queue has a copy. Then each further action only acks the message.
-    pub(super) is_copied: AtomicBool,
-    /// The time at which the request for the message, or its last renewal, was sent.
-    pub(super) leased_at: Mutex<Instant>,
-}
-
-impl Delivered {
-    pub(super) fn durable(&self) -> &Durable {
-        &self.batch.puller.durable
-    }
-
-    pub(super) fn sequence(&self) -> u64 {
-        self.metadata.position.stream_seq
-    }
-
-    pub(super) fn is_forgotten(&self) -> bool {
-        self.batch.epoch.has_forgotten(self.sequence())
-    }
-}
-
-pub(super) type Token = Arc<Delivered>;
-
-/// The faults that the last look has found outside of the consumers.
-#[derive(Clone, Default)]
-pub(super) struct Hazards {
-    /// Acks would also reach a [twin](super::domains).
-    pub(super) acks: Option<Error>,
-    /// The dead-letter queue would lose messages.
-    pub(super) dead_letters: Option<Error>,
-}
-
+/// The state of a source that fetching, settling and checking share.
+///
+/// The engine can run these at the same time. Each lock guards one independent value, and only `prepared_until` is held
+/// across an await. Each delivery keeps its [`Puller`] alive, and [`has_deliveries`](Self::has_deliveries) counts those
+/// references, so nothing else may keep a clone of `main` or `redriven`.
 pub(super) struct Receiver {
     pub(super) names: Names,
     pub(super) main: Arc<Puller>,
     /// The redrive queue of an existing stream.
     pub(super) redriven: Option<Arc<Puller>>,
     pub(super) hazards: Mutex<Hazards>,
-    /// The `max_age` of the main stream at the last look. A redrive queue has none.
+    /// The `max_age` of the main stream at the last check. A redrive queue has none.
     pub(super) max_age: Mutex<Option<Duration>>,
     /// True if the caller depends on the order of the messages.
     pub(super) is_ordered: AtomicBool,
@@ -348,6 +366,7 @@ impl Receiver {
         self.fetch_from(connection, &self.main, limits, FETCH_WAIT).await
     }
 
+    /// Pulls one batch from one consumer, and waits for up to `wait` if it has no message.
     async fn fetch_from(
         &self,
         connection: &PooledConnection,
@@ -362,7 +381,7 @@ impl Receiver {
                 durable.refresh(&session, "receive").await;
             }
             if let Some(fault) = durable.fault().or_else(|| self.hazards.lock().acks.clone()) {
-                // An error pauses the source, and so the messages that it already has. A look reports the fault, too.
+                // An error pauses the source, and so the messages that it already has. A check reports the fault, too.
                 if !self.has_deliveries() {
                     return Err(fault);
                 }
@@ -462,7 +481,7 @@ impl Receiver {
         }
         let (api, Names { queue, group, .. }) = (Api { session, operation: "receive" }, &self.names);
         if self.names.exclusive.is_some() {
-            return Some(queues::lost(api.operation, queue));
+            return Some(lost_exclusive_queue(api.operation, queue));
         }
         let found = match Arc::ptr_eq(puller, &self.main) {
             true => Box::pin(Queue::get(api, queue, group)).await,
@@ -519,12 +538,7 @@ impl Receiver {
     }
 }
 
-// JOINED: Finds the age at which the server deletes a message. Does no I/O.
-
-/// The header of a [per-message TTL](https://docs.nats.io/learn/jetstream/message-ttl): seconds, a duration such as
-/// `1h30m`, or `never`.
-const TTL_HEADER: &str = "Nats-TTL";
-
+/// Returns the age at which a stream deletes its messages, if it does.
 pub(super) fn stream_max_age(stream: &Stream) -> Option<Duration> {
     u64::try_from(stream.max_age).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos)
 }

@@ -1,4 +1,8 @@
-//! Follows a durable consumer, which an operator can edit, reset or replace while a source reads it.
+//! Tracks a durable consumer, which an operator can edit, reset or replace while a source reads it.
+//!
+//! [`Durable`] caches the consumer's info for `pull` and `driver`. It also compares the sequences of deliveries, to
+//! notice when the server has forgotten some. That ends the current [`Epoch`], and the driver no longer acks the
+//! forgotten deliveries.
 
 use std::iter::successors;
 use std::ptr;
@@ -14,13 +18,13 @@ use super::{LOG, checks};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
-/// The time limit for reading a consumer. Deliveries and acks often work while the API of a cluster does not.
-const READ_LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for reading a consumer. Deliveries and acks often work while the API of a cluster does not.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A restart of an older server moves the time at which a consumer was created, by less than this.
 const CREATION_DRIFT: Duration = Duration::from_secs(1);
 
-/// The latest knowledge of a consumer.
+/// The cached info of one consumer, and the position of its deliveries.
 pub(super) struct Durable {
     pub(super) stream: String,
     pub(super) name: String,
@@ -29,15 +33,20 @@ pub(super) struct Durable {
     state: Mutex<State>,
 }
 
+/// The state behind [`Durable`]'s lock.
+///
+/// Reads can overlap, so a reply is stored only if its request was not sent before `read_at`. `epoch` and `newest`
+/// belong together: [`restart`](Self::restart) replaces both.
 struct State {
     known: Arc<Consumer>,
     /// The time at which the request for `known` was sent, and its connection.
     read_at: Instant,
     read_on: Weak<Session>,
-    /// True if something suggests that `known` is out of date.
+    /// True if `known` may be out of date, so that the next fetch reads the consumer first.
     is_stale: bool,
     is_missing: bool,
-    /// True if the last delivery was the first of its message, and no doubt has come since. Redeliveries go first.
+    /// True if the last delivery was a first one, and nothing has invalidated the info since. The server sends
+    /// redeliveries first.
     is_past_redeliveries: bool,
     /// The error for a setting with which fetching would lose messages.
     fault: Option<Error>,
@@ -111,6 +120,8 @@ impl Durable {
         state.known.num_ack_pending > 0 && !state.is_past_redeliveries
     }
 
+    /// Returns true if a fetch should read the consumer first: it was invalidated, has a fault, or was read on another
+    /// connection.
     pub(super) fn is_stale(&self, session: &Session) -> bool {
         let state = self.lock();
         state.is_stale || state.fault.is_some() || !ptr::eq(state.read_on.as_ptr(), session)
@@ -141,13 +152,13 @@ impl Durable {
         Ok(found)
     }
 
-    /// Like [`read`](Self::read), for a caller that has messages to move.
+    /// Like [`read`](Self::read), within [`READ_TIMEOUT`], so that an unavailable API does not hold up messages.
     pub(super) async fn read_with_timeout(
         &self,
         session: &Arc<Session>,
         operation: &'static str,
     ) -> Result<Option<Arc<Consumer>>> {
-        let found = session.await_reply(READ_LIMIT, self.read(session, operation)).await;
+        let found = session.await_reply(READ_TIMEOUT, self.read(session, operation)).await;
         found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
     }
 
@@ -156,7 +167,7 @@ impl Durable {
         if let Err(error) = self.read_with_timeout(session, operation).await {
             let (stream, error) = (&self.stream, Chain(&error));
             tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot read the settings of the consumer");
-            // Otherwise, each fetch would wait for this. The next look tries again, and reports the error.
+            // Otherwise, each fetch would wait for this. The next check tries again, and reports the error.
             let mut state = self.lock();
             (state.is_stale, state.read_on) = (false, Arc::downgrade(session));
         }
@@ -177,22 +188,27 @@ impl Durable {
         }
     }
 
+    /// Returns the state to pass to [`note_deliveries`](Self::note_deliveries). Take it before sending the pull
+    /// request.
     pub(super) fn snapshot(&self) -> Snapshot {
         let state = self.lock();
         Snapshot { epoch: Arc::clone(&state.epoch), newest: state.newest }
     }
 
-    /// Notes the deliveries of a request that began at `mark`, and returns their epoch.
+    /// Records the deliveries of a pull request that was sent after `snapshot`, and returns their epoch.
+    ///
+    /// If a message that was delivered before arrives as a first delivery again, the consumer was reset, and a new
+    /// epoch starts.
     pub(super) fn note_deliveries(
         &self,
         snapshot: Snapshot,
         all: impl Iterator<Item = AckMetadata>,
     ) -> Arc<Epoch> {
-        let (mut state, mut has_gone_back) = (self.lock(), false);
+        let (mut state, mut has_rewound) = (self.lock(), false);
         for metadata @ AckMetadata { deliveries, position, .. } in all {
-            has_gone_back |= snapshot.is_ahead_of(metadata);
+            has_rewound |= snapshot.is_ahead_of(metadata);
             let is_replay =
-                has_gone_back && deliveries == 1 && position.stream_seq <= snapshot.newest.stream_seq;
+                has_rewound && deliveries == 1 && position.stream_seq <= snapshot.newest.stream_seq;
             if is_replay && Arc::ptr_eq(&state.epoch, &snapshot.epoch) {
                 state.restart(position.stream_seq);
             }
@@ -200,7 +216,7 @@ impl Durable {
             state.newest.consumer_seq = position.consumer_seq;
             state.newest.stream_seq = state.newest.stream_seq.max(position.stream_seq);
         }
-        if has_gone_back { Arc::clone(&state.epoch) } else { snapshot.epoch }
+        if has_rewound { Arc::clone(&state.epoch) } else { snapshot.epoch }
     }
 }
 
@@ -218,8 +234,6 @@ fn is_another(known: &Consumer, found: &Consumer, tolerance: Duration) -> bool {
         found.duration_since(known).unwrap_or_else(|earlier| earlier.duration()) > tolerance
     })
 }
-
-// JOINED: A delivery, and the facts that show whether the server still knows it.
 
 /// A period in which a consumer has only moved forward.
 ///
@@ -243,7 +257,8 @@ impl Epoch {
     }
 }
 
-/// The numbers in the subject for acks.
+/// The numbers in an ack subject:
+/// `$JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>`.
 #[derive(Clone, Copy)]
 pub(super) struct AckMetadata {
     /// The number of times that the message was delivered.
@@ -271,7 +286,7 @@ impl AckMetadata {
 
 /// Restores the subjects of a message whose own subject has an `@`.
 ///
-/// Servers pass a delivery to each other as `<subject for acks>@<subject>`. Before 2.10.28 and 2.11.2, they split that
+/// Servers pass a delivery to each other as `<ack subject>@<subject>`. Before 2.10.28 and 2.11.2, they split that
 /// at the last `@`. So `a@b` arrives as `b`, and its acks would go to `$JS.ACK.….0@a`, which no consumer reads.
 pub(super) fn repair_subjects(frame: &mut Frame) {
     if !frame.reply.contains(&b'@') {

@@ -1,4 +1,7 @@
-//! Maps the errors of the socket, of the server and of JetStream to kinds.
+//! Maps the errors of the socket, of the NATS server (`-ERR`) and of the JetStream API to an [`Error`] with a kind and
+//! advice.
+//!
+//! An API error stays the source of its `Error`, so callers can test its code with [`Refusal::is`].
 
 use std::io;
 
@@ -42,6 +45,7 @@ pub(super) fn denied(operation: &'static str, subject: &str) -> Error {
     let tokens: Vec<_> = subject.split('.').collect();
     // The other tokens differ for each message.
     let rule = match tokens[..] {
+        // An ack subject ends with five numbers.
         ["$JS", "ACK", ..] if tokens.len() > 7 => format!("{}.>", tokens[..tokens.len() - 5].join(".")),
         ["windlass", stream, _, ..] => format!("windlass.{stream}.>"),
         _ => subject.to_owned(),
@@ -79,6 +83,13 @@ pub(super) fn reserved_key(operation: &'static str) -> Error {
     )
 }
 
+/// Returns the error for a claim or a subscription whose consumer is gone.
+pub(super) fn lost_exclusive_queue(operation: &'static str, queue: &str) -> Error {
+    let text = "this process has lost the exclusive queue, because the queue's JetStream consumer expired or \
+        was deleted; if the process froze for longer than the lease, raise `lease_ms`";
+    Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
+}
+
 /// Returns true if a call may succeed when all servers have started, and have elected their leaders.
 pub(super) fn is_unready(error: &Error) -> bool {
     error.kind() == ErrorKind::Timeout || Refusal::is(error, &Refusal::UNREADY)
@@ -90,7 +101,7 @@ pub(super) fn lacks_running_server(error: &Error) -> bool {
     Refusal::is(error, &[Refusal::NO_PEERS]) && error.message().is_some_and(names_cause)
 }
 
-/// An error in a reply of JetStream.
+/// The `error` object in a JetStream API reply. The constants are values of its `err_code`.
 #[derive(Debug, Deserialize, thiserror::Error)]
 #[error("{description}")]
 pub(super) struct Refusal {

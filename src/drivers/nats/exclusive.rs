@@ -1,8 +1,13 @@
-//! Keeps the consumers of subscribers and of claims.
+//! Implements [`Registry`] for exclusive queues: creates, renews and deletes the consumers of subscribers and of
+//! claims.
 //!
-//! A topic and a claimed queue are streams that keep a message only while a consumer needs it. Each owner has two
-//! consumers, which the server deletes when the heartbeats stop. One delivers the messages, and the other is the lease.
-//! One alone would not do, because newer servers keep a consumer until its last retry is due.
+//! A topic and a claimed queue are interest streams, which keep a message only while a consumer needs it. Each owner
+//! has two consumers, which the server deletes when the renewals stop. The *reader* delivers the messages, and the
+//! *lease* shows that the owner is alive. One alone would not do, because newer servers keep a consumer until its last
+//! retry is due.
+//!
+//! The lease is always created before the reader. A *sweep* deletes what crashed owners have left behind. The steps for
+//! the stream of a claim are in [`claims`].
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -225,7 +230,8 @@ async fn remove_subscribers(api: Api<'_>, topics: BTreeSet<String>) -> Result<()
     Ok(())
 }
 
-/// Removes many at once, because each removal waits for publishers.
+/// Deletes the streams of claims that have lost a consumer. Removes many at once, because each removal waits for
+/// publishers.
 async fn remove_claims(api: Api<'_>) -> Result<()> {
     let mut found = api.streams_with(&names::claim_subject("*")).await?;
     found.retain(|stream| stream.is_claim() && stream.content.consumer_count < 2);

@@ -1,4 +1,4 @@
-//! Fuzzes the protocol of NATS, its headers and its URL.
+//! Fuzzes the NATS protocol, its headers and its URL.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,4 +1,10 @@
-//! Converts messages to the headers of NATS and back.
+//! Converts between a [`Message`] and the headers of a NATS message.
+//!
+//! The body is stored unchanged. A header that every NATS client can read stays a NATS header. All other headers and
+//! the properties go into `windlass-properties`, as JSON. A *copy* is a received message that is stored again, as a
+//! dead letter or by a redrive, a move or an import. It keeps its original stream and subject in headers.
+//!
+//! Stored messages outlive a release, so the names and the encoding of these headers must not change.
 
 use std::borrow::Cow;
 
@@ -34,7 +40,7 @@ const ONCE: &str = "windlass-once";
 /// The header with which no other stream takes the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
-/// The headers that a message from windlass has only because of the way to its stream.
+/// The headers that a message from windlass has only to reach its stream. They are hidden from the handler.
 const TRANSPORT: [&str; 3] = [EXPECTED_STREAM, "Nats-Scheduler", "Nats-Schedule-Next"];
 
 /// The headers of a delayed message: `@at` with its due time, and the subject on which it then arrives.
@@ -47,12 +53,12 @@ const MARKER_REASON: &str = "Nats-Marker-Reason";
 /// The bytes that are percent-encoded in the headers above.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// The room for the headers of a message that has few of its own.
+/// The initial capacity of a header block, which is enough for a message with few headers.
 const USUAL_BLOCK: usize = 256;
 
 /// The metadata of a received message.
 struct Received {
-    /// The block of headers, from which a copy takes unchanged lines.
+    /// The header block, from which a copy takes unchanged lines.
     headers: Bytes,
     group: Option<String>,
 }
@@ -110,7 +116,7 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     Some(message.with_metadata(Received { headers: Bytes::copy_from_slice(lines), group }))
 }
 
-/// A block of headers that is being written.
+/// A header block that is being written, in wire format. One of the `end` methods finishes it.
 pub(super) struct HeaderBlock(Vec<u8>);
 
 impl HeaderBlock {
@@ -221,7 +227,7 @@ fn is_reserved(name: &str) -> bool {
     is_own(name) || name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("Nats-"))
 }
 
-/// Returns true if each client of NATS reads this header unchanged.
+/// Returns true if each NATS client reads this header unchanged.
 fn is_plain(name: &str, value: &str) -> bool {
     !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
@@ -266,7 +272,7 @@ pub(super) fn unscheduled(message: Message) -> Message {
     route.into_iter().fold(message, Message::with_route).with_headers(headers).with_ready_at(due)
 }
 
-/// The place of a stored message.
+/// Where a message is stored.
 pub(super) struct Location<'a> {
     pub(super) queue: &'a str,
     pub(super) stream: &'a str,

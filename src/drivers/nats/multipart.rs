@@ -1,7 +1,8 @@
 //! Stores a copy in several parts if it is too large for one message.
 //!
-//! The cause of a dead letter needs room, which a message of the largest size does not have. The parts have a subject
-//! that no consumer reads. A small message with their sequences takes the place of the copy.
+//! The cause of a dead letter adds headers, so a message near `max_payload` no longer fits. Its headers and body are then
+//! split into parts, on a subject that no consumer reads. An empty message, the *head*, lists their sequences in a header,
+//! and is delivered instead of the copy. The head is stored last, and the parts are deleted after it is acked.
 
 use bytes::Bytes;
 
@@ -46,7 +47,7 @@ pub(super) async fn store_copy(
         store_part(api, names::subject(stream), head, Bytes::new()).await
     };
     let Err(error) = stored.await else { return Ok(()) };
-    // Otherwise the copy may exist, and need its parts.
+    // Only a refusal proves that no head was stored. After any other error, the head may exist, and need its parts.
     if error.kind() == ErrorKind::Refused {
         delete(api, stream, &sequences).await;
     }

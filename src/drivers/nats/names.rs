@@ -1,4 +1,7 @@
-//! The streams, consumers and subjects that belong to the name of a queue.
+//! Maps the name of a queue or a topic to the names of its streams, consumers and subjects.
+//!
+//! These names are stored on the server, so changing one makes existing queues unreachable. The escaping of stream
+//! names is in `shared::facts::nats`.
 
 use percent_encoding::percent_decode_str;
 
@@ -59,7 +62,7 @@ pub(super) fn claim_subject(stream: &str) -> String {
     format!("windlass-claim.{stream}")
 }
 
-/// Returns the consumer that exists as long as the owner of `consumer` is alive.
+/// Returns the name of the lease consumer, which exists as long as the owner of `consumer` is alive.
 pub(super) fn lease(consumer: &str) -> String {
     format!("{consumer}{LEASE}")
 }
@@ -159,7 +162,7 @@ impl Names {
     }
 }
 
-/// Returns the queue through which a redrive reaches one consumer of an existing stream.
+/// Returns the queue for one consumer's redriven messages. In a shared stream, they would also reach the other readers.
 pub(super) fn redrive_queue(queue: &str, group: &str) -> String {
     format!("{queue}@{group}")
 }

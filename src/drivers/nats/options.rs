@@ -1,4 +1,4 @@
-//! Reads the URL of NATS.
+//! Parses and validates a `nats://` URL. `docs/reference/nats.md` documents its parameters.
 
 use std::num::{NonZeroU8, NonZeroU64};
 use std::path::PathBuf;
@@ -19,6 +19,7 @@ pub(super) const DEFAULT_PORT: u16 = 4222;
 /// The start of the subjects of the API, in the account and the domain of the connection.
 pub(super) const LOCAL_API: &str = "$JS.API";
 
+/// The advice for a malformed URL.
 const FORM: &str = "use a URL such as `nats://localhost:4222`";
 
 /// The checked settings of a broker.
@@ -29,12 +30,14 @@ pub(super) struct Options {
     pub(super) ignores_discovered: bool,
     pub(super) connection_name: String,
     pub(super) creds: Option<PathBuf>,
-    /// True if the server starts TLS before it sends its greeting.
+    /// True if the server starts TLS before it sends its `INFO`.
     pub(super) tls_first: bool,
     pub(super) inbox_prefix: String,
     /// The start of the subjects of JetStream's API.
     pub(super) api_prefix: String,
+    /// The number of replicas of new streams. Without it, `replicas::create_stream` chooses.
     pub(super) replicas: Option<NonZeroU8>,
+    /// The size limit of the streams of new queues.
     pub(super) max_bytes: Option<NonZeroU64>,
 }
 
@@ -96,7 +99,7 @@ fn take_subject(url: &mut Url, name: &str) -> Result<Option<String>> {
     }
 }
 
-/// Turns a list of URLs, as other clients of NATS take it, into one URL with several hosts.
+/// Turns a list of URLs, as other NATS clients take it, into one URL with several hosts.
 ///
 /// The login and the parameters apply to all servers. If one URL starts with `tls://`, all connections are encrypted.
 pub(crate) fn join_urls(mut settings: Settings) -> Result<Settings> {

@@ -78,7 +78,9 @@ impl Pool {
     }
 }
 
-/// The connection of one source.
+/// The connection of one source, which moves between a shared and a dedicated one.
+///
+/// `state` is locked before [`Pool::shared`], and never the other way round.
 pub(super) struct PooledConnection {
     pool: Arc<Pool>,
     state: Mutex<State>,
@@ -86,11 +88,13 @@ pub(super) struct PooledConnection {
 
 struct State {
     assignment: Assignment,
+    /// The source counts as busy until then, because of its last large batch.
     busy_until: Instant,
     /// The earliest time for an attempt to open a connection of its own.
     next_move: Instant,
 }
 
+/// The connection that a source uses now.
 enum Assignment {
     Shared(Arc<Shared>),
     Dedicated(Connection),
@@ -124,7 +128,7 @@ impl PooledConnection {
         self.pool.servers.dialer.lost_connections()
     }
 
-    /// Returns the session for a pull, and the room that it has. A busy source first moves to a connection of its own.
+    /// Returns the session for a pull, and the size limit for its batch. A busy source first moves to a connection of its own.
     pub(super) async fn for_pull(&self, queue: &str) -> Result<(Arc<Session>, Budget)> {
         if self.needs_new_connection() {
             Box::pin(self.open_dedicated(queue)).await;
@@ -141,7 +145,7 @@ impl PooledConnection {
         Ok((connection.get().await?, budget))
     }
 
-    /// Notes that the source needs more than [`Budget::Quiet`]. If it has no neighbours, it just keeps its connection.
+    /// Notes that the source needs more than [`Budget::Quiet`]. If no other source shares its connection, it just keeps it.
     pub(super) fn note_busy(&self) {
         let mut state = self.state.lock();
         state.busy_until = after(SystemClock.now(), BUSY_TIME);
@@ -185,7 +189,7 @@ impl PooledConnection {
         }
     }
 
-    /// Leaves the connection for good.
+    /// Leaves the connection permanently.
     pub(super) fn close(&self) {
         self.state.lock().assignment = Assignment::Closed;
     }

@@ -1,4 +1,10 @@
-//! Publishes messages: now, after a delay, with a key, to a subject, or again after they were dead-lettered.
+//! Publishes messages: now, after a delay, with a deduplication key, to a subject, or again after they were
+//! dead-lettered.
+//!
+//! Each kind builds a [`Target`] and headers, and ends in [`Publisher::send`]. That bounds the unconfirmed messages
+//! with a [`Window`], and waits for the stream's acknowledgement. If a message has no responders, its stream is either
+//! missing or electing a leader. The message then waits in a [`Line`], which keeps the order, while the server is asked
+//! which it is.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -33,12 +39,19 @@ use crate::message::Message;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The number of places for unconfirmed messages, and the bytes that one place stands for.
+/// The size of the window for unconfirmed messages. A message takes one slot, and another for each `SLOT_BYTES` of its
+/// body.
 pub(super) const WINDOW_SLOTS: u32 = 1_024;
 const SLOT_BYTES: usize = 16 * 1024;
 
-/// The time for which the dead letters of a redrive, or messages with keys, share one question about their stream.
+/// How long the messages of a redrive, or of `publish_once`, share one request for their stream's info.
 const STREAM_INFO_TTL: Duration = Duration::from_secs(1);
+
+/// How long a publisher assumes that the owner of a claimed queue is still there.
+const OWNER_CHECK_TTL: Duration = Duration::from_secs(1);
+
+/// The time after which a publisher forgets its check of a claimed queue.
+const ENTRY_TTL: Duration = Duration::from_secs(60);
 
 /// The destination of a message.
 struct Target<'a> {
@@ -59,7 +72,7 @@ pub(super) struct Publisher {
     line: Line,
     owners: Arc<Owners<NatsRegistry>>,
     drop_detector: DropDetector,
-    /// The streams of some queues, and the ends of their use. The lock is fair, so the messages keep their order.
+    /// The cached stream of each queue, and its expiry. The lock is fair, so the messages keep their order.
     recent: tokio::sync::Mutex<HashMap<String, (Arc<Stream>, Instant)>>,
 }
 
@@ -140,6 +153,7 @@ impl Publisher {
         self.store(target, block.with_route_of(message), message, || self.check_window(queue, once)).await
     }
 
+    /// Publishes a delayed message as a JetStream message schedule.
     async fn schedule(
         &self,
         queue: &str,
@@ -249,6 +263,7 @@ impl Publisher {
         Ok(stream)
     }
 
+    /// Publishes a message with the headers that `block` begins. Fails if a claimed queue confirms it and drops it.
     async fn store<C: Future<Output = Result<()>>>(
         &self,
         target: Target<'_>,
@@ -285,7 +300,7 @@ impl Publisher {
         Ok(if duplicate { Published::Duplicate } else { Published::New })
     }
 
-    /// Sends a message within the time limit. Sends it again while its stream has no leader.
+    /// Sends a message within the timeout. Sends it again while its stream has no leader.
     ///
     /// `check` runs first, and may ask the server about the stream.
     async fn send<C: Future<Output = Result<()>>, F: Future<Output = Result<()>>>(
@@ -360,7 +375,7 @@ impl Publisher {
         }
     }
 
-    /// Returns the reason for which no stream takes a message: as `Ok` if it can pass, and as `Err` if it lasts.
+    /// Returns the reason why no stream takes a message: as `Ok` if it is transient, and as `Err` if it is permanent.
     async fn find_obstacle(&self, target: &Target<'_>) -> Result<Error> {
         let Target { stream, subject, unroutable } = target;
         let Ok(session) = self.connection.get().await else { return Ok(no_leader(stream)) };
@@ -399,6 +414,7 @@ async fn no_check() -> Result<()> {
     Ok(())
 }
 
+/// Returns the error for a queue whose stream is missing, or does not take the queue's subject.
 fn no_queue(found: Option<Stream>) -> Error {
     // A claim is missing until it has its subjects.
     let Some(Stream { name, .. }) = found.filter(|found| !found.is_claim()) else {
@@ -421,6 +437,7 @@ fn api(session: &Session) -> Api<'_> {
     Api { session, operation: "publish" }
 }
 
+/// Returns the number of slots that a message takes in the window.
 fn weight(message: &Message) -> u32 {
     u32::try_from(message.body().len() / SLOT_BYTES + 1).unwrap_or(WINDOW_SLOTS)
 }
@@ -430,9 +447,7 @@ fn found_no_stream(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || Refusal::is(error, &[Refusal::OTHER_STREAM])
 }
 
-// JOINED: Finds out whether a stream takes a subject.
-
-/// The subjects of the streams that were asked for so far.
+/// The subjects of each stream that `publish_to` has used, to find out whether the stream takes a subject.
 #[derive(Default)]
 pub(super) struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
 
@@ -459,6 +474,7 @@ impl SubjectCache {
     }
 }
 
+/// Returns true if a subject matches a pattern with the wildcards `*` and `>`.
 pub(super) fn matches(pattern: &str, subject: &str) -> bool {
     let mut words = subject.split('.');
     for wanted in pattern.split('.') {
@@ -471,18 +487,11 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
     words.next().is_none()
 }
 
-// JOINED: Finds out if a claimed queue has dropped a message that it has confirmed.
-// JOINED:
-// JOINED: The stream of a crashed owner confirms each message, and drops it. The evidence outlasts each check: a new owner
-// JOINED: records where its messages begin, and a sweep keeps the stream for the [`OWNER_CHECK_TIMEOUT`] after its last confirmation.
-
-/// The time for which a publisher assumes that an owner is still there.
-const OWNER_CHECK_TTL: Duration = Duration::from_secs(1);
-
-/// The time after which a publisher forgets a queue.
-const ENTRY_TTL: Duration = Duration::from_secs(60);
-
-/// The claimed queues to which a connection has published.
+/// Finds out if a claimed queue has dropped a message that it has confirmed.
+///
+/// The stream of a crashed owner confirms each message, and drops it. A check can still see that afterwards: a new
+/// owner records where its messages begin, and a sweep keeps the stream for [`OWNER_CHECK_TIMEOUT`] after its last
+/// confirmation.
 #[derive(Default)]
 pub(super) struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
 

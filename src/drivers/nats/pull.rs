@@ -1,4 +1,7 @@
-//! Takes batches of messages from one consumer, and waits for its next message.
+//! Sends the pull requests (`CONSUMER.MSG.NEXT`) of one consumer, to fetch a batch or to wait for the next message.
+//!
+//! The size of a batch in bytes usually has four limits: the engine's, the consumer's, the measured throughput of
+//! the link, and the [`Budget`] that `pool` gives the source on its connection.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,16 +32,16 @@ const MAX_UNCHECKED_BYTES: usize = 32 << 20;
 /// The limit for a batch of a busy source on a shared connection. All its sources together stay below the server's limit.
 const MAX_SHARED_BYTES: usize = 4 << 20;
 
-/// The lowest `max_waiting` for long requests. The server drops one without a reply while all places are taken.
+/// The lowest `max_waiting` for long requests. The server drops one without a reply while that many are waiting.
 const MIN_MAX_WAITING: usize = 100;
 
 /// The pause after the server has refused a request, because it has enough from other clients.
 const MAX_WAITING_DELAY: Duration = Duration::from_millis(25);
 
-/// The longest wait for a message without taking it.
+/// The expiry of the long request in [`Puller::watch`].
 pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
 
-/// The time between two signs that a long request is still alive. They also make pings unnecessary.
+/// The `idle_heartbeat` of a long request. Heartbeats also make pings unnecessary.
 const HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// The header of a status with the number of messages that the request has not got.
@@ -56,7 +59,7 @@ pub(super) enum Budget {
 }
 
 impl Budget {
-    /// Returns the limit for a batch. Only in a small room does it apply to a single message, too.
+    /// Returns the limit for a batch. Only [`Quiet`](Self::Quiet) also applies it to a single large message.
     fn bytes(self) -> usize {
         match self {
             Self::Quiet => MIN_BYTES,
@@ -113,6 +116,7 @@ impl Puller {
         Self { durable, subject, capacity: AtomicUsize::new(MIN_BYTES) }
     }
 
+    /// Returns the limits from the cached consumer info.
     fn limits(&self) -> Limits {
         Limits::of(&self.durable.known().config)
     }
@@ -183,6 +187,7 @@ impl Puller {
         let mut replies = session.send_for_many("wait", self.subject.clone(), request.to_string(), 1);
         let end = loop {
             match replies.next(HEARTBEAT + REPLY_TIMEOUT).await {
+                // The status 100 is a heartbeat.
                 Ok(frame) if matches!(frame.status(), Some((100, _))) => {}
                 reply => break reply.and_then(|frame| End::of(&frame)),
             }
@@ -243,6 +248,7 @@ enum End {
     Done,
     /// The next message exceeds the limit in bytes.
     TooLarge,
+    /// The consumer has reached its `max_waiting`.
     TooManyWaiting,
 }
 

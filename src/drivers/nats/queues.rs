@@ -1,4 +1,8 @@
 //! Creates, finds and deletes the streams and consumers of queues.
+//!
+//! A queue from `create_queue` is a work-queue stream with one durable consumer. A source can also read a consumer of
+//! another program's stream. Publishing a redriven message there would reach the other readers, too, so such a source
+//! also reads a *redrive queue* of its own. [`is_private`] tells the two cases apart.
 
 use std::time::Duration;
 
@@ -6,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
+use super::errors::lost_exclusive_queue;
 use super::names::{self, Address, CLAIM_CONSUMER, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, domains, replicas};
 use crate::clock::{Clock, SystemClock, after};
@@ -24,6 +29,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    /// Returns `None` if the queue is missing, and an error if a shared stream lacks this consumer.
     async fn find(api: Api<'_>, queue: &str, group: &str) -> Result<Option<Self>> {
         let name = names::stream(queue);
         let Some(stream) = api.stream(&name).await? else {
@@ -54,6 +60,7 @@ impl Queue {
         Ok(found.map(|(stream, consumer)| Self { stream, consumer }))
     }
 
+    /// Returns the stream and the consumer of a queue, or `NotFound`.
     pub(super) async fn get(api: Api<'_>, queue: &str, group: &str) -> Result<Self> {
         Self::find(api, queue, group).await?.ok_or_else(|| {
             let error = missing(api.operation, queue);
@@ -82,7 +89,7 @@ impl Queue {
     pub(super) async fn open(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
         if let Some(Address { stream, consumer }) = &names.exclusive {
             let found = Self::at(api, stream, consumer).await?;
-            return Ok((found.ok_or_else(|| lost(api.operation, &names.queue))?, None));
+            return Ok((found.ok_or_else(|| lost_exclusive_queue(api.operation, &names.queue))?, None));
         }
         let main = Self::get(api, &names.queue, &names.group).await?;
         if main.consumer.owner().is_some() {
@@ -108,7 +115,7 @@ impl Queue {
         Ok((main, Some(redriven)))
     }
 
-    /// Checks a queue that gets copies of the messages of this one.
+    /// Checks a queue that gets copies of this one's messages. If it is missing and `may_create` is true, creates it.
     async fn prepare_target(&self, api: Api<'_>, queue: &str, may_create: bool) -> Result<()> {
         let name = names::stream(queue);
         let mut found = api.stream(&name).await?;
@@ -134,13 +141,6 @@ impl Queue {
         };
         checks::target(queue, &stream, &self.stream, api.session.server.max_payload)
     }
-}
-
-/// Returns the error for a claim or a subscription whose consumer is gone.
-pub(super) fn lost(operation: &'static str, queue: &str) -> Error {
-    let text = "this process has lost the exclusive queue, because the queue's JetStream consumer expired or \
-        was deleted; if the process froze for longer than the lease, raise `lease_ms`";
-    Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
 }
 
 /// Returns true if a message that is published to the stream reaches only this consumer.
@@ -214,6 +214,7 @@ fn consumer_config(stream: &str, ack_wait: i64) -> Value {
     })
 }
 
+/// Returns the settings for the stream of a new queue. With `may_delay`, it allows delayed messages if the server can.
 pub(super) fn stream_config(session: &Session, name: &str, may_delay: bool) -> Value {
     let options = &session.options;
     let mut config = json!({
@@ -244,6 +245,7 @@ pub(super) async fn delete(api: Api<'_>, queue: &str) -> Result<()> {
     }
 }
 
+/// Returns an error for the stream of another program.
 pub(super) fn check_deletion(stream: &Stream) -> Result<()> {
     if stream.is_own() {
         return Ok(());

@@ -21,6 +21,8 @@ const SUBJECT: &str = "windlass-schedule";
 /// Has room for thousands of schedules. Some accounts require a limit.
 const MAX_BYTES: u32 = 1 << 20;
 
+/// Returns the first start of a schedule, and stores it if it is new. If the server refuses that, the schedule starts
+/// now.
 pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Result<Registration> {
     let name = names::stream(request.queue);
     let stream = api.stream(&name).await?.filter(|stream| stream.has_main_subject());
@@ -39,7 +41,10 @@ pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Res
     Ok(Registration { since, fixed_window: Some(Duration::from_nanos(stream.duplicate_window)) })
 }
 
-/// Returns the stored number. Replicas that start together may each store theirs, and any of them will do.
+/// Returns the number stored on `subject`, or stores `new`. `shared::publishing::schedules` describes these numbers.
+///
+/// Their last three digits are a checksum of the schedule's times, so a changed schedule replaces its number. Replicas
+/// that start together may each store theirs, and any of them will do.
 async fn first_start(api: Api<'_>, subject: String, new: i64) -> Result<i64> {
     if api.stream(STREAM).await?.is_none() {
         let subjects = [format!("{SUBJECT}.>")];

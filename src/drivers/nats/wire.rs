@@ -1,6 +1,7 @@
-//! The client protocol of NATS, as bytes.
+//! Parses and writes the NATS client protocol. [`read`] takes operations from the input, and [`Output`] buffers the output.
 //!
-//! Headers and subjects stay bytes, so no message can end the connection. `docs/reference/design.md` says why this is not async-nats.
+//! Headers and subjects stay bytes, so no message can end the connection. `docs/reference/design.md` says why this is not
+//! async-nats.
 
 use std::io::{self, IoSlice};
 use std::str::FromStr;
@@ -13,12 +14,19 @@ use crate::error::{Error, ErrorKind, Result};
 pub(super) const PING: &[u8] = b"PING\r\n";
 pub(super) const PONG: &[u8] = b"PONG\r\n";
 
-/// The first line of a block of headers. An empty line ends the block.
+/// The first line of a header block. An empty line ends the block.
 pub(super) const VERSION: &[u8] = b"NATS/1.0\r\n";
 
 /// Limits that no server exceeds. They bound the memory if the peer is something else.
 const LONGEST_LINE: usize = 1 << 20;
 const LARGEST_MESSAGE: usize = 1 << 31;
+
+/// The size from which a body is written from its own memory. A copy of a smaller one costs less.
+const LARGE_BODY: usize = 4 * 1024;
+
+/// The memory that is kept between bursts, and the size of a write below which a burst counts as over.
+const KEPT_CAPACITY: usize = 1 << 20;
+const SMALL_WRITE: usize = 4 * 1024;
 
 /// An operation that the server sends.
 #[derive(Debug, PartialEq)]
@@ -35,7 +43,7 @@ pub(super) enum Operation {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Frame {
     pub(super) subject: Bytes,
-    /// The subject for acks. Empty unless a consumer has delivered the message.
+    /// The ack subject. Empty unless a consumer has delivered the message.
     pub(super) reply: Bytes,
     /// The whole block, from its first line on. Empty if there is none.
     pub(super) headers: Bytes,
@@ -64,7 +72,7 @@ impl Frame {
     }
 }
 
-/// Returns the lines of a block of headers, without the first one.
+/// Returns the lines of a header block, without the first one.
 pub(super) fn lines(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
     let lines = headers.split(|byte| *byte == b'\n').skip(1);
     lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).filter(|line| !line.is_empty())
@@ -165,16 +173,7 @@ pub(super) fn unsubscribe(output: &mut Output, subscription: u64) {
     output.put(format!("UNSUB {subscription}\r\n").as_bytes());
 }
 
-// JOINED: The bytes that wait for the socket.
-
-/// The size from which a body is written from its own memory. A copy of a smaller one costs less.
-const LARGE_BODY: usize = 4 * 1024;
-
-/// The memory that is kept between bursts, and the size of a write below which a burst counts as over.
-const KEPT_CAPACITY: usize = 1 << 20;
-const SMALL_WRITE: usize = 4 * 1024;
-
-/// Operations in their order. Large bodies are not copied.
+/// The operations that wait for the socket, in their order. Large bodies are not copied.
 #[derive(Default)]
 pub(super) struct Output {
     /// Everything except large bodies.
@@ -238,7 +237,7 @@ mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
-    use super::{Frame, Operation, read};
+    use super::{Frame, LARGE_BODY, Operation, Output, read};
 
     fn frame(
         subject: &'static [u8],
@@ -285,25 +284,24 @@ mod tests {
             }
         }
     }
-}
 
-#[cfg(test)]
-#[tokio::test]
-async fn text_and_bodies_keep_their_order_through_short_writes() {
-    use tokio::io::AsyncReadExt;
+    #[tokio::test]
+    async fn text_and_bodies_keep_their_order_through_short_writes() {
+        use tokio::io::AsyncReadExt;
 
-    let (mut output, mut expected) = (Output::default(), Vec::new());
-    for (number, size) in (0_u8..).zip([LARGE_BODY, 0, 7, LARGE_BODY * 3, LARGE_BODY]) {
-        output.put_body(vec![number; size].into());
-        output.put(b"\r\n");
-        expected.extend([&vec![number; size][..], b"\r\n"].concat());
+        let (mut output, mut expected) = (Output::default(), Vec::new());
+        for (number, size) in (0_u8..).zip([LARGE_BODY, 0, 7, LARGE_BODY * 3, LARGE_BODY]) {
+            output.put_body(vec![number; size].into());
+            output.put(b"\r\n");
+            expected.extend([&vec![number; size][..], b"\r\n"].concat());
+        }
+        let ((mut writer, mut reader), mut found) = (tokio::io::duplex(1_000), Vec::new());
+        let write = async move {
+            output.write_to(&mut writer).await?;
+            // Nothing is left for a second write.
+            output.write_to(&mut writer).await
+        };
+        tokio::try_join!(write, reader.read_to_end(&mut found)).unwrap();
+        assert_eq!(found, expected);
     }
-    let ((mut writer, mut reader), mut found) = (tokio::io::duplex(1_000), Vec::new());
-    let write = async move {
-        output.write_to(&mut writer).await?;
-        // Nothing is left for a second write.
-        output.write_to(&mut writer).await
-    };
-    tokio::try_join!(write, reader.read_to_end(&mut found)).unwrap();
-    assert_eq!(found, expected);
 }

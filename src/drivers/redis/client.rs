@@ -1,4 +1,8 @@
-//! The connection to Redis, for the drivers that keep their queues there.
+//! The Redis client that the Streams and BullMQ drivers share, on top of the `redis` crate's multiplexed connection.
+//!
+//! From the bottom up: a [`session`] is one socket, [`servers`] opens sessions to the right server, and a
+//! [`connection`] routes commands to them and reconnects. [`sender`] publishes on a connection, and [`listener`] blocks
+//! on one.
 
 pub(super) mod connection;
 pub(super) mod errors;

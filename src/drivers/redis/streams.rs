@@ -9,6 +9,8 @@
     doc = include_str!("../../../docs/reference/redis.md")
 )]
 
+// A queue is a stream with a consumer group, and the further keys of `names`. Each change of a queue that takes several
+// commands is a Lua script from `scripts`, which `queue` runs. A source is a `driver`, which fetches with a `receiver`.
 mod backend;
 mod browse;
 mod checks;

@@ -1,4 +1,7 @@
-//! Reads the consumers and the streams of a source again, and reports what would lose or hold up its messages.
+//! Runs the periodic check of a source: reads its consumers and streams again, and applies the rules of [`checks`].
+//!
+//! Besides returning warnings, a check updates the [`Receiver`]'s `hazards` and `max_age`, which fetching and settling
+//! read.
 
 use std::num::NonZeroU8;
 use std::sync::Arc;
@@ -7,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures::future::{OptionFuture, try_join_all};
 use parking_lot::Mutex;
 
-use super::{Hazards, Receiver};
+use super::{Hazards, Receiver, stream_max_age};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::missing;
 use crate::drivers::nats::api::{Api, Consumer, Stream};
@@ -20,10 +23,10 @@ use crate::drivers::nats::queues::{is_private, set_lease};
 use crate::engine::{Check, Findings};
 use crate::error::{Chain, ErrorKind, Result};
 
-/// The time between two looks while the source has messages. A shorter `ack_wait` applies to them at once.
+/// The time between two checks while the source has messages. A shorter `ack_wait` applies to them at once.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time for which such looks read only the consumers.
+/// The time for which such checks read only the consumers.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time without a new delivery after which a consumer at its `max_ack_pending` counts as blocked.
@@ -36,25 +39,25 @@ struct Streams {
     redriven: Option<Stream>,
 }
 
-/// The memory between the looks of one source.
-pub(in crate::drivers::nats) struct Checker {
+/// The state that one check of a source leaves for the next.
+pub(super) struct Checker {
     /// The consumer when the source opened.
     first: Arc<Consumer>,
-    /// The last survey, and the time of the next one.
+    /// The streams as they were last read, and the time at which to read them again.
     streams: Mutex<Option<(Arc<Streams>, Instant)>>,
-    /// The position at which the consumer was found full, and since when.
+    /// The delivered stream sequence at which the consumer was found at its `max_ack_pending`, and since when.
     full: Mutex<Option<(u64, Instant)>>,
     /// The last `ack_wait` that the source has tried to give its redrive queue.
     tried_lease: Mutex<i64>,
 }
 
 impl Checker {
-    pub(in crate::drivers::nats) fn new(receiver: &Receiver) -> Self {
+    pub(super) fn new(receiver: &Receiver) -> Self {
         let first = receiver.main.durable.known();
         Self { first, streams: Mutex::default(), full: Mutex::default(), tried_lease: Mutex::default() }
     }
 
-    pub(in crate::drivers::nats) async fn check(
+    pub(super) async fn check(
         &self,
         session: &Arc<Session>,
         receiver: &Receiver,
@@ -106,28 +109,30 @@ impl Checker {
         if self.streams.lock().as_ref().is_some_and(|(_, next)| now < *next) {
             return Ok(());
         }
-        // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
+        // Probing for name collisions takes time. Without a sign of other domains, it waits for the first messages.
         let checks_domains =
             !check.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
-        let twins = receiver.pullers().filter(|_| checks_domains).map(|puller| &puller.durable);
-        let twins =
-            try_join_all(twins.map(|durable| domains::check_existing(api, &durable.stream, &durable.name)));
-        let (streams, twins) = tokio::join!(read_streams(api, receiver), twins);
+        let collisions = receiver.pullers().filter(|_| checks_domains).map(|puller| &puller.durable);
+        let collisions = try_join_all(
+            collisions.map(|durable| domains::check_existing(api, &durable.stream, &durable.name)),
+        );
+        let (streams, collisions) = tokio::join!(read_streams(api, receiver), collisions);
         let (streams, names) = (streams?, &receiver.names);
         if let Some(main) = &streams.main {
-            *receiver.max_age.lock() = driver::stream_max_age(main);
+            *receiver.max_age.lock() = stream_max_age(main);
         }
         let dead_letters =
             streams.dead_letters.as_ref().zip(streams.main.as_ref()).and_then(|(stream, main)| {
                 checks::target(&names.dead_letters, stream, main, session.server.max_payload).err()
             });
-        let is_final = checks_domains && twins.is_ok() && dead_letters.is_none();
-        *receiver.hazards.lock() = Hazards { acks: twins.err(), dead_letters };
+        let is_final = checks_domains && collisions.is_ok() && dead_letters.is_none();
+        *receiver.hazards.lock() = Hazards { acks: collisions.err(), dead_letters };
         *self.streams.lock() =
             Some((Arc::new(streams), if is_final { after(now, STREAM_CHECK_INTERVAL) } else { now }));
         Ok(())
     }
 
+    /// Adds the consumer's warnings, and reports it as blocked once it has been full for [`BLOCKED_AFTER`].
     fn check_consumer(&self, consumer: &Consumer, lease: Option<Duration>, findings: &mut Findings) {
         checks::add_consumer_warnings(consumer, &self.first, lease, findings);
         let (position, now) = (consumer.delivered.stream_seq, SystemClock.now());

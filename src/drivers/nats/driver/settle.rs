@@ -1,4 +1,10 @@
-//! Sends acks and naks, and finds out what has become of those that the server does not confirm.
+//! Settles deliveries: sends acks, naks and in-progress acks, and copies dead letters.
+//!
+//! A batch takes three steps. [`Settler::verify`] fails the deliveries that the server has forgotten, because their
+//! acks could delete other messages. [`Settler::first_step`] turns each action into a command or a copy.
+//! [`Settler::send_commands`] sends the commands, and waits for their confirmations.
+//!
+//! A dead letter is stored before its original is acked. So a crash in between duplicates it, and never loses it.
 
 use std::future::pending;
 use std::ptr;
@@ -24,7 +30,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 
-/// The time for which commands are repeated, and the time limit for a copy.
+/// The time for which commands are repeated, and the timeout for a copy.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The shortest and the longest wait for confirmations, before the consumer is read.
@@ -35,12 +41,13 @@ const MAX_CONFIRM_WAIT: Duration = Duration::from_secs(1);
 const CONSUMER_INFO_TTL: Duration = Duration::from_secs(1);
 
 const ACK: &str = "+ACK";
+/// The in-progress ack, which restarts `ack_wait`.
 const RENEWAL: &str = "+WPI";
 
 /// The cause of a dead letter whose requeue would have dropped it.
 const LAST_DELIVERY: &str = "max_deliver";
 
-/// A text for the subject for acks, with the index of its action.
+/// The payload to send to a delivery's ack subject, with the index of its action in the batch.
 struct Command<'a> {
     index: usize,
     token: &'a Delivered,
@@ -62,7 +69,7 @@ enum Step<'a> {
 }
 
 /// Returns true if the action makes the server deliver the message again.
-pub(in crate::drivers::nats) fn is_nak(action: &Action) -> bool {
+pub(super) fn is_nak(action: &Action) -> bool {
     match action {
         Action::Retry { message, .. } => DeadLetter::pending(message).is_none(),
         _ => matches!(action, Action::Requeue),
@@ -85,11 +92,11 @@ fn accept_renewal(token: &Delivered, sent_at: Instant) -> Result<()> {
 }
 
 /// Carries out one batch of actions.
-pub(in crate::drivers::nats) struct Settler<'a> {
-    pub(in crate::drivers::nats) session: &'a Arc<Session>,
-    pub(in crate::drivers::nats) receiver: &'a Receiver,
+pub(super) struct Settler<'a> {
+    pub(super) session: &'a Arc<Session>,
+    pub(super) receiver: &'a Receiver,
     /// True if the consumer is read before a nak, because it may have got a `max_deliver`.
-    pub(in crate::drivers::nats) checks_naks: bool,
+    pub(super) checks_naks: bool,
 }
 
 impl Settler<'_> {
@@ -97,11 +104,8 @@ impl Settler<'_> {
         Api { session: self.session, operation: "settle" }
     }
 
-    /// The server gets all commands in the order of the batch, except acks.
-    pub(in crate::drivers::nats) async fn settle(
-        &self,
-        batch: &[(Token, Action)],
-    ) -> Result<Vec<Result<()>>> {
+    /// Returns a result for each action. The server gets all commands in the order of the batch, except acks.
+    pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let mut results: Vec<_> = batch.iter().map(|_| Ok(())).collect();
         for puller in self.receiver.pullers() {
             self.verify(puller, batch, &mut results).await?;
@@ -193,6 +197,7 @@ impl Settler<'_> {
         Ok(())
     }
 
+    /// Decides how to carry out an action, or returns the reason why it must not be sent.
     fn first_step<'a>(&self, token: &Delivered, action: &'a Action, hazards: &Hazards) -> Result<Step<'a>> {
         let is_last_delivery = || {
             (1..=i64::from(token.metadata.deliveries)).contains(&token.durable().known().config.max_deliver)
@@ -231,6 +236,8 @@ impl Settler<'_> {
         hazard.map_or(Ok(step), |hazard| Err(hazard.clone()))
     }
 
+    /// Stores a dead letter, and marks the delivery as copied. Returns `index` with the result. The caller sends the
+    /// ack.
     async fn dead_letter(
         &self,
         index: usize,
@@ -334,7 +341,7 @@ impl Settler<'_> {
         matches!(within(&SystemClock, MAX_CONFIRM_WAIT, reply.get()).await, Some(Ok(_)))
     }
 
-    /// Sends commands until each has a result, or the time is up.
+    /// Sends commands until each has a result, or [`SETTLE_TIMEOUT`] expires. An unconfirmed one has `None`.
     ///
     /// A command reaches no server during an election. And the server silently ignores an ack beyond the position of
     /// its consumer, as after a reset. Only reading the consumer distinguishes these cases from a slow reply.
@@ -383,7 +390,7 @@ impl Settler<'_> {
         results
     }
 
-    /// Returns the places of the commands whose deliveries the server does not know.
+    /// Returns the positions in `commands` of those whose deliveries the server does not know.
     async fn find_forgotten(&self, commands: &[Command<'_>]) -> Vec<usize> {
         let mut forgotten = Vec::new();
         for puller in self.receiver.pullers() {

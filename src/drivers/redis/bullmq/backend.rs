@@ -1,4 +1,7 @@
-//! The methods of a broker on BullMQ.
+//! Implements [`Backend`] and [`Tools`] for BullMQ.
+//!
+//! BullMQ has no dead-letter queues. The name `orders.dlq` is a view of the failed jobs of `orders`, so each method
+//! first resolves its name with [`BullBackend::find`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +73,10 @@ impl BullBackend {
         }
     }
 
-    /// Reads a name. `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the
-    /// options of [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
+    /// Resolves a name, and refuses the options that BullMQ does not support.
+    ///
+    /// `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the options of
+    /// [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
     async fn find(&self, operation: &'static str, name: &str, options: &SourceOptions) -> Result<Queue> {
         let usual = options.dead_letter_queue.clone().filter(|chosen| *chosen == dead_letter_queue(name));
         let names_itself = usual.as_deref() == Some(name);

@@ -1,11 +1,12 @@
-//! Finds queues, and reads and changes their jobs without a lock.
+//! Lists queues, reports their workers and progress, and reads and changes their jobs without locking them.
+//!
+//! A scan first lists the ids of the jobs, and then reads them in pages. Workers go on meanwhile, so a listed job can
+//! be gone.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use redis::cmd;
 
@@ -26,6 +27,12 @@ const PAGE: usize = 100;
 
 /// The id of a job, and its time in the reply of `list.lua` or `active.lua`.
 type Listed = (Bytes, Option<u64>);
+
+/// The names of the clients of a server, without those of single workers. Empty if the user may not list them.
+pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
+
+/// The reply of `activity.lua`, whose first comment lists the fields. [`survey`] names them.
+type Activity = (Option<u64>, bool, bool, bool, Option<u64>, Option<u64>, Option<u64>);
 
 pub(super) async fn list(
     connection: &Connection,
@@ -98,12 +105,14 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
     Ok(())
 }
 
+/// Returns the storage key of a waiting job, which `change.lua` parses. `due` is 0 for a parent that waits for its
+/// children.
 fn key(job: &Stored, due: Option<u64>) -> StorageKey {
     match (&job.scheduler, due) {
         (_, Some(0)) => StorageKey::Fixed(
             "a flow parent cannot be changed while it waits for its children; finish or delete the children first",
         ),
-        // Taking that job plans the next one, so its deletion would end the schedule.
+        // Taking that job adds the next one, so its deletion would end the schedule.
         (Some(_), _) if job.is_first_attempt() => StorageKey::Fixed(
             "windlass does not change the next job of a job scheduler; edit or remove the scheduler in BullMQ",
         ),
@@ -114,6 +123,7 @@ fn key(job: &Stored, due: Option<u64>) -> StorageKey {
     }
 }
 
+/// Deletes or promotes the jobs with these keys, and returns how many have changed.
 pub(super) async fn change(queue: &Queue, change: Change, keys: &[StorageKey]) -> Result<u64> {
     let mut changed = 0;
     for page in keys.chunks(PAGE) {
@@ -125,21 +135,7 @@ pub(super) async fn change(queue: &Queue, change: Change, keys: &[StorageKey]) -
     Ok(changed)
 }
 
-// JOINED: Finds the workers of a queue, and the age of their jobs.
-
-/// The names of the clients of a server, without those of single workers. Empty if the user may not list them.
-pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
-
-/// The reply of `activity.lua`.
-type Activity = (Option<u64>, bool, bool, bool, Option<u64>, Option<u64>, Option<u64>);
-
-impl Queue {
-    /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
-    pub(super) fn worker_name(&self) -> String {
-        format!("{}:{}", self.prefix, STANDARD.encode(&self.name))
-    }
-}
-
+/// Returns the counts of a queue, whether it has workers, and their progress.
 pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool) -> Result<Survey> {
     let stats = queue.count().await?;
     if queue.part == Part::Failed {
@@ -154,7 +150,7 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
     let server = if in_cluster { &queue.meta } else { "" };
     let is_present = is_locked
         || names
-            .get(server, list(queue))
+            .get(server, client_names(queue))
             .await
             .as_ref()
             .as_ref()
@@ -178,7 +174,8 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
     })
 }
 
-async fn list(queue: &Queue) -> Result<HashSet<String>> {
+/// Returns the names in `CLIENT LIST`, each without the `:w:` suffix of a named worker.
+async fn client_names(queue: &Queue) -> Result<HashSet<String>> {
     let clients = optional(queue.run::<Bytes>("stats", cmd("CLIENT").arg("LIST")).await)?.unwrap_or_default();
     let clients = String::from_utf8_lossy(&clients);
     let names = clients.split_ascii_whitespace().filter_map(|field| field.strip_prefix("name="));

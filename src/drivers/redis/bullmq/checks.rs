@@ -1,4 +1,7 @@
-//! The checks of a source. They run when it opens, and again while it works, because an operator can change their subjects.
+//! Checks that a source can work: its ACL permissions, the queue's job schedulers and pause, and the server's settings.
+//!
+//! Both drivers run this when the source opens, and at each periodic check, because an operator can change all of
+//! these.
 
 use bytes::Bytes;
 use redis::cmd;
@@ -12,7 +15,7 @@ use crate::drivers::redis::client::startup::RiskWatch;
 use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
-/// The id, the pattern, the time zone, the interval and the number of runs.
+/// An item in the reply of `schedulers.lua`: the id, the pattern, the time zone, the interval and the number of runs.
 type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
 
 /// Runs the checks that apply to this part of the queue. Returns an error if its source cannot work.
@@ -70,7 +73,7 @@ pub(super) async fn is_limited(queue: &Queue, operation: &'static str) -> Result
     Ok(limits.iter().any(Option::is_some))
 }
 
-/// Names the access rules that a source lacks. `failed` is the reply of `probe.lua`.
+/// Names the ACL rules that a source lacks. `failed` is the reply of `probe.lua`.
 fn check_permissions(queue: &Queue, operation: &'static str, failed: &[(String, String)]) -> Result<()> {
     let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());
     let rules: Vec<_> = denied.map(|(rule, _)| rule.as_str()).collect();
@@ -83,7 +86,7 @@ fn check_permissions(queue: &Queue, operation: &'static str, failed: &[(String, 
     Err(queue.explain(error.for_missing_permission()))
 }
 
-/// Returns the first scheduler that only a worker for Node can continue, and the reason.
+/// Returns the first scheduler that only a Node.js worker can continue, and the reason.
 async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result<Option<(String, String)>> {
     let schedulers: Vec<Scheduler> = queue.run(operation, &queue.script(&scripts::SCHEDULERS)).await?;
     Ok(schedulers.into_iter().find_map(|(id, pattern, zone, interval, runs)| {

@@ -1,4 +1,7 @@
-//! Takes and settles the jobs of one queue.
+//! Implements [`Driver`] for the waiting jobs of one queue, as a BullMQ worker.
+//!
+//! `take.lua` moves jobs to the `active` list and locks them. A job's lock is its lease. Settling is in [`settlement`],
+//! waiting in [`idle`](super::idle), and the driver for failed jobs in [`failed`](super::failed).
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -27,23 +30,26 @@ use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Destination, Nack, Settlement};
 
-/// The delay of a scheduled run whose successor cannot be planned.
+/// The delay of a scheduled run whose successor cannot be added.
 const SCHEDULER_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The reply of `take.lua`.
+/// The reply of `take.lua`: the jobs, the id and due time of each scheduled run among them, and the `time`, `event` and
+/// `is_paused` of a [`Forecast`].
 type Taken = (Vec<Stored>, Vec<(Bytes, i64)>, Option<u64>, Option<String>, bool);
 
 pub(super) struct BullDriver {
     queue: Arc<Queue>,
     listener: Listener,
     risks: RiskWatch,
+    /// The default for `removeOnComplete`.
     keep_completed: Option<u32>,
-    /// True if the queue had a global rate limit or concurrency at the last look.
+    /// True if the queue had a global rate limit or concurrency at the last check.
     is_limited: AtomicBool,
     /// True once the warning about a custom backoff has been logged.
     has_reported_strategy: AtomicBool,
+    /// What the last fetch has found out for the next wait.
     forecast: Mutex<Forecast>,
-    /// The connection that has the name of a worker.
+    /// The connection on which `CLIENT SETNAME` was last sent.
     named: Mutex<Weak<Link>>,
 }
 
@@ -78,7 +84,7 @@ impl BullDriver {
         Ok(())
     }
 
-    /// Plans the successors of scheduled runs before any handler can end them. Returns the errors by the ids of the jobs.
+    /// Adds the successors of scheduled runs before any handler can end them. Returns the errors by the ids of the jobs.
     async fn add_next_runs(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Error> {
         let additions =
             runs.iter().filter_map(|(id, due)| {
@@ -104,7 +110,7 @@ impl BullDriver {
         }
     }
 
-    /// Warns once if a job asks for a backoff that is a function of a worker for Node.
+    /// Warns once if a job asks for a backoff that is a function of a Node.js worker.
     fn report_strategy(&self, job: &Job) {
         if let Some(strategy) = &job.0.strategy
             && !self.has_reported_strategy.swap(true, Ordering::Relaxed)

@@ -2,6 +2,9 @@
 //!
 //! The set is ordered by the time of the failure, which dashboards and `removeOnFail` rely on. So no job moves within it.
 //! Instead, a source walks through the set, and starts again at its end.
+//!
+//! A delivered job stays in the set, and `reserve_failed.lua` reserves it with a key that expires with the lease. An
+//! ack deletes the job. One pass through the set is a *round*.
 
 use std::collections::VecDeque;
 use std::slice;
@@ -34,7 +37,7 @@ pub(super) struct FailedDriver {
     cursor: Mutex<Cursor>,
 }
 
-/// The place of a source in the set.
+/// The position of a source in the set.
 #[derive(Default)]
 struct Cursor {
     /// The ids to try next.
@@ -68,6 +71,7 @@ impl<'a> Step<'a> {
     }
 }
 
+/// Runs `settle_failed.lua`, and returns a result for each step.
 async fn run_steps(queue: &Queue, operation: &'static str, steps: &[Step<'_>]) -> Result<Vec<Result<()>>> {
     let mut script = queue.script(&scripts::SETTLE_FAILED);
     script.arg(milliseconds(queue.lease));
@@ -134,6 +138,7 @@ impl FailedDriver {
         Ok(ahead.drain(..max.min(ahead.len())).collect())
     }
 
+    /// Returns ids to the front of the cursor, in their order, so that the next fetch tries them first.
     fn push_front<'a>(&self, ids: impl DoubleEndedIterator<Item = &'a Bytes>) {
         let mut cursor = self.cursor();
         ids.rev().for_each(|id| cursor.ahead.push_front(id.clone()));

@@ -1,7 +1,7 @@
 //! Waits after an empty fetch, with few commands, until the next fetch may find something.
 //!
-//! A source listens to the events of its queue. Unlike the marker for workers, reading an event takes it from no other
-//! worker.
+//! A source blocks on the queue's `events` stream. BullMQ's workers pop the `marker` key instead, but popping it would take
+//! the wake-up from one of them, and reading an event does not.
 //!
 //! While jobs are active, a source also fetches when a lock may have expired, or twice a second with more than 32 of them.
 
@@ -31,7 +31,8 @@ pub(super) struct Forecast {
     /// The id of the latest event. `None` during a rate limit, which no event ends, and if the fetch has found jobs.
     pub(super) event: Option<String>,
     pub(super) is_paused: bool,
-    /// The engine learns of a further one only at a fetch.
+    /// The number of lost connections at the fetch. A further one ends the wait, because the engine learns of it only
+    /// at a fetch.
     pub(super) lost_connections: u64,
 }
 
@@ -58,7 +59,7 @@ impl Forecast {
         }
     }
 
-    /// Looks for changes without an event: a deleted queue, and jobs that wait, as for a higher global concurrency.
+    /// Checks for changes without an event: a deleted queue, and jobs that wait, as for a higher global concurrency.
     async fn has_changed(&self, queue: &Queue) -> Result<bool> {
         if self.is_paused {
             return Ok(queue

@@ -1,4 +1,8 @@
-//! A received job, as its handler sees it.
+//! A received job: the public [`Job`] that a handler sees, and the state of its delivery.
+//!
+//! A `Job` is also the token of both drivers. `message` creates it, the handler and the driver record the outcome in
+//! its [`Notes`], and `settlement` stores them. [`failed_reason`] and [`StackTrace`] describe a failure as a Node.js
+//! worker would.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +29,9 @@ use crate::source::Cause;
 /// let message = windlass::Message::new("{}").with_header(windlass::bullmq::NAME, "welcome");
 /// ```
 pub const NAME: &str = Message::JOB_NAME;
+
+/// The number of failures that a job remembers without `stackTraceLimit`. Retries can go on forever.
+const MAX_FAILURES: usize = 100;
 
 /// Returns the [name](NAME) of the job. Empty for a message without one.
 pub fn job_name(message: &Message) -> &str {
@@ -78,6 +85,7 @@ pub(super) struct Notes {
     pub(super) dead_letter: Option<(u32, Cause)>,
     /// True if a failed job was republished, so that its ack must do nothing.
     pub(super) is_settled: bool,
+    /// The retry that waits in the consumer. The next renewal or requeue stores it, so that it survives a crash.
     pub(super) pending_retry: Option<PendingRetry>,
 }
 
@@ -152,6 +160,7 @@ impl Job {
         Box::pin(async move { queue.run(operation, cmd("HGETALL").arg(key)).await })
     }
 
+    /// Runs `report.lua`. `kind` is `progress` or `log`.
     #[inline(never)]
     fn store<'a>(
         &'a self,
@@ -181,11 +190,6 @@ impl fmt::Debug for Job {
 fn to_json(operation: &'static str, value: &impl Serialize) -> Result<String> {
     serde_json::to_string(value).map_err(|error| Error::new(ErrorKind::Invalid, operation).with_source(error))
 }
-
-// JOINED: Describes a failure as a worker for Node would.
-
-/// The number of failures that a job remembers without `stackTraceLimit`. Retries can go on for ever.
-const MAX_FAILURES: usize = 100;
 
 /// Returns the text for `failedReason`: the error of the handler, without the codes that a consumer puts before it.
 pub(super) fn failed_reason(cause: &Cause) -> &str {

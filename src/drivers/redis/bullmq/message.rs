@@ -1,4 +1,6 @@
-//! Turns the fields of a job into a message.
+//! Converts the fields of a job's hash to a [`Message`] and its [`Job`].
+//!
+//! The fields arrive by position, so the order here must match `read.lua`. The opposite conversion is in `publisher`.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -30,13 +32,16 @@ pub(super) struct Stored {
     attempts_made: u32,
     /// The number of times that a worker took the job before.
     starts: u32,
+    /// The number of times that the job's lock has expired.
     stalls: u32,
+    /// The id of the job scheduler that has added the job.
     pub(super) scheduler: Field,
-    /// The reason for which the job must fail without a call of its handler.
+    /// BullMQ's `defa`: the reason why the job must fail without a call of its handler, such as a failed child.
     deferred_failure: Field,
     stack: Field,
     message_id: Field,
     properties: Field,
+    /// True if the body was not JSON, so that `data` is `{"$bytes": <Base64>}`.
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
     pub(super) added_at: Option<u64>,
@@ -111,6 +116,7 @@ impl Failure {
 }
 
 impl Stored {
+    /// Returns false if the job was deleted, and only its id is left.
     pub(super) fn exists(&self) -> bool {
         self.name.is_some() || self.data.is_some()
     }
@@ -180,7 +186,7 @@ impl Stored {
 
     /// Returns a message with only the id and the body.
     fn base_message(&self) -> Message {
-        // A program for Node can have replaced the data.
+        // A Node.js program can have replaced the data.
         let unwrapped = self.is_base64.then(|| json::read_value(parse_json(&self.data)));
         let body = match unwrapped {
             Some(HeaderValue::Bytes(bytes)) => bytes,
@@ -193,6 +199,7 @@ impl Stored {
         }
     }
 
+    /// Adds the job's name and metadata, and the content type if BullMQ has published it.
     fn with_job(&self, message: Message, job: &Job) -> Message {
         // The producer knows that its data is JSON, and a codec may ask for the type.
         let message =

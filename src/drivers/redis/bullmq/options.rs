@@ -1,4 +1,4 @@
-//! Reads the URL of BullMQ.
+//! Parses a `bullmq://` URL: takes the BullMQ parameters, and passes the rest to the Redis client as a `redis://` URL.
 
 use crate::drivers::redis::client::options::{self as server, UrlHints};
 use crate::drivers::shared::connecting::endpoint::Endpoint;

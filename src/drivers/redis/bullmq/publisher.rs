@@ -1,4 +1,7 @@
-//! Turns a message into a job.
+//! Converts a message to the arguments with which the publish scripts create a job.
+//!
+//! The job's `data` is the body, and its options come from [`JobOptions`], or from the original job if the message is a
+//! copy. The message's id and properties go into `windlass:` fields of the job's hash. `message` reads them back.
 
 use std::time::Duration;
 
@@ -192,6 +195,8 @@ pub(super) fn is_urgent(message: &Message) -> bool {
     message.priority_in_queue() > 0
 }
 
+/// Adds the name, the data and the options, and then further fields with their values, as `add` in `queue.lua` takes
+/// them.
 fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()> {
     let mut headers = message.headers().clone();
     let name = match headers.remove(NAME) {

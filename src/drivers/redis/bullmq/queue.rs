@@ -1,8 +1,13 @@
-//! The keys of one queue, and the operations that need no source.
+//! A BullMQ queue: names its keys, runs its scripts, and creates, counts and deletes it.
+//!
+//! All keys start with `<prefix>:<name>:`. A script gets the `meta` key, and derives the others from it, as `base.lua`
+//! describes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use redis::{Cmd, FromRedisValue, cmd};
 
@@ -19,7 +24,9 @@ use crate::source::{Capabilities, Destination};
 /// The jobs of a queue that a name stands for.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Part {
+    /// The queue itself, such as `orders`.
     All,
+    /// Its failed jobs, such as `orders.dlq`.
     Failed,
 }
 
@@ -99,7 +106,7 @@ impl Queue {
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 
-    /// Reads the reply of a script for one delivery.
+    /// Converts the result that a script returns for one job: `done`, `stale`, `missing`, or the text of a Redis error.
     pub(super) fn outcome(&self, operation: &'static str, reply: &str) -> Result<()> {
         match reply {
             "done" => Ok(()),
@@ -109,7 +116,7 @@ impl Queue {
         }
     }
 
-    /// Returns the place of a job that has failed for good.
+    /// Returns the place of a job that has failed permanently.
     pub(super) fn dead_letter_destination(&self) -> Destination {
         match self.removes_failed_jobs {
             true => Destination::Discarded,
@@ -128,7 +135,7 @@ impl Queue {
         }
     }
 
-    /// Creates the queue if it is missing, with the default of BullMQ for the number of events.
+    /// Creates the queue if it is missing, with BullMQ's default for the number of events.
     pub(super) async fn create(&self) -> Result<()> {
         self.run("create queue", cmd("HSETNX").arg(&self.meta).arg("opts.maxLenEvents").arg(10_000)).await
     }
@@ -166,5 +173,10 @@ impl Queue {
             Err(error) if is_denial(&error) => Ok(false),
             exists => exists,
         }
+    }
+
+    /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
+    pub(super) fn worker_name(&self) -> String {
+        format!("{}:{}", self.prefix, STANDARD.encode(&self.name))
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the options `attempts` and `backoff` of a job.
+//! Converts a job's `attempts` and `backoff` options to a [`RetryRule`], so that it is retried as a Node.js worker
+//! would. Does no I/O.
 
 use std::time::Duration;
 
@@ -44,7 +45,10 @@ fn pause(option: &Value) -> Pause {
     }
 }
 
-/// The jitter of BullMQ only shortens a delay, and that of [`Backoff`] lies around it.
+/// Returns a backoff with BullMQ's range of delays.
+///
+/// BullMQ's jitter only shortens a delay, while that of [`Backoff`] spreads it both ways. So this starts from the
+/// middle of the range.
 fn backoff(milliseconds: &Value, factor: f64, jitter: f64) -> Pause {
     let Some(milliseconds) = number(milliseconds).filter(|time| *time > 0.0) else { return Pause::None };
     let middle = 1.0 - jitter / 2.0;

@@ -1,4 +1,7 @@
-//! Computes the next run of a scheduler. In BullMQ, the worker that takes one run adds the next.
+//! Keeps the job schedulers of a queue going.
+//!
+//! BullMQ has no scheduler process: the worker that takes one run adds the next. So the driver calls [`add_next_run`]
+//! before it delivers a scheduled job. [`next_run`] computes that run without I/O.
 
 use std::time::SystemTime;
 
@@ -16,6 +19,46 @@ use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::escaping::text;
 use crate::error::{Error, ErrorKind, Result};
 
+const ADVICE: &str = "replace the scheduler using `upsertJobScheduler` and a cron pattern, or consume this \
+                      queue only with Node.js workers";
+
+pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a legacy format that BullMQ 6 has removed";
+
+/// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a Node.js worker can do that.
+pub(super) async fn add_next_run(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
+    let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
+    let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    let run = match job.id == format!("repeat:{scheduler}:{last}") {
+        true => next_run(&scheduler, &job.options, last, now),
+        false => Err(OLD_FORMAT.into()),
+    };
+    match run {
+        Ok(Some(run)) => {
+            let mut script = queue.script(&scripts::ADD_NEXT_RUN);
+            script
+                .arg(&scheduler)
+                .arg(last)
+                .arg(run.due)
+                .arg(run.id)
+                .arg(run.options.to_string())
+                .arg(&job.id[..]);
+            queue.run("schedule", &script).await
+        }
+        Ok(None) => Ok(()),
+        Err(problem) => Err(unsupported("schedule", queue, &scheduler, &problem)),
+    }
+}
+
+pub(super) fn cannot_continue(scheduler: &str, problem: &str) -> String {
+    format!("cannot run the job scheduler {scheduler:?}, because {problem}; {ADVICE}")
+}
+
+pub(super) fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {
+    let text = cannot_continue(scheduler, problem);
+    queue.explain(Error::new(ErrorKind::Unsupported, operation).with_message(text))
+}
+
 /// The next run of a scheduler.
 #[derive(Debug, PartialEq)]
 pub(super) struct Run {
@@ -27,7 +70,7 @@ pub(super) struct Run {
 
 /// Returns the run after the one that was due at `last` and has these options. `None` if that was the final one.
 ///
-/// The error says why only a worker for Node can continue.
+/// The error says why only a Node.js worker can continue.
 pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) -> Result<Option<Run>, String> {
     let repeat = &options["repeat"];
     if !repeat.is_object() {
@@ -103,7 +146,7 @@ impl CronSchedule {
     }
 }
 
-/// Writes out the short forms that only the parser of BullMQ knows.
+/// Writes out the short forms that only BullMQ's parser knows.
 fn expand(pattern: &str) -> String {
     match pattern.trim() {
         "@secondly" => "* * * * * *".into(),
@@ -122,48 +165,6 @@ fn integer(value: &Value) -> Option<i64> {
 fn time(value: &Value) -> Option<i64> {
     let of_text = |text: &str| text.parse().or_else(|_| format!("{text}T00:00Z").parse()).ok();
     integer(value).or_else(|| value.as_str().and_then(of_text).map(Timestamp::as_millisecond))
-}
-
-// JOINED: Keeps the schedulers of a queue going.
-
-const ADVICE: &str = "replace the scheduler using `upsertJobScheduler` and a cron pattern, or consume this \
-                      queue only with Node.js workers";
-
-pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a legacy format that BullMQ 6 has removed";
-
-/// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a worker for Node can do that.
-pub(super) async fn add_next_run(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
-    let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
-    let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
-    let run = match job.id == format!("repeat:{scheduler}:{last}") {
-        true => next_run(&scheduler, &job.options, last, now),
-        false => Err(OLD_FORMAT.into()),
-    };
-    match run {
-        Ok(Some(run)) => {
-            let mut script = queue.script(&scripts::ADD_NEXT_RUN);
-            script
-                .arg(&scheduler)
-                .arg(last)
-                .arg(run.due)
-                .arg(run.id)
-                .arg(run.options.to_string())
-                .arg(&job.id[..]);
-            queue.run("schedule", &script).await
-        }
-        Ok(None) => Ok(()),
-        Err(problem) => Err(unsupported("schedule", queue, &scheduler, &problem)),
-    }
-}
-
-pub(super) fn cannot_continue(scheduler: &str, problem: &str) -> String {
-    format!("cannot run the job scheduler {scheduler:?}, because {problem}; {ADVICE}")
-}
-
-pub(super) fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {
-    let text = cannot_continue(scheduler, problem);
-    queue.explain(Error::new(ErrorKind::Unsupported, operation).with_message(text))
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Joins the Lua scripts from their parts.
+//! Concatenates the Lua scripts from the files in `scripts/`.
 //!
-//! They read and write the keys of BullMQ for a whole batch of jobs at once. The tests in `tests/integration/drivers/redis/bullmq/twins.rs`
-//! compare their results with those of a worker for Node.
+//! The parts of a script share one scope, so each can use the locals of those before it, and their order matters. The
+//! scripts read and write BullMQ's keys for a whole batch of jobs at once. The tests in
+//! `tests/integration/drivers/redis/bullmq/twins.rs` compare their results with those of a Node.js worker.
 
 use std::sync::LazyLock;
 
@@ -40,7 +41,7 @@ scripts! {
     TAKE = "base" "read" "queue" "urgent" "take";
 }
 
-/// Returns the scripts that run for each job or batch.
+/// Returns the scripts that run for each job or batch. They are sent by their digests, if the user may do that.
 pub(super) fn frequent() -> [&'static str; 6] {
     [&REPORT, &PUBLISH, &PUBLISH_ONCE, &PUBLISH_URGENT, &SETTLE, &TAKE]
 }

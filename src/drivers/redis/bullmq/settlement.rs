@@ -1,4 +1,7 @@
-//! Settles active jobs with `settle.lua`.
+//! Settles active jobs: turns the engine's actions into the steps of `settle.lua`.
+//!
+//! The arguments of a step must match `FIELDS` in that script. A flow parent with an unfinished or failed child cannot
+//! complete, so a second call retries or fails it.
 
 use std::mem::replace;
 use std::time::Duration;
@@ -102,6 +105,7 @@ impl Step {
     }
 }
 
+/// Adds the attempts and the due time of a retry that waits in the consumer, or two empty arguments.
 fn write_pending_retry<'a>(script: &'a mut Cmd, job: &Job) -> &'a mut Cmd {
     match job.notes().pending_retry {
         Some(PendingRetry { attempts, due }) => script.arg(attempts).arg(due),
@@ -115,7 +119,7 @@ pub(super) async fn settle(
     keep_completed: Option<u32>,
     batch: &[(Job, Action)],
 ) -> Result<Vec<Result<()>>> {
-    // Requeued jobs go to the front, so they keep their order if the last ones start.
+    // Requeued jobs go to the front, so the last chunk is sent first, to keep their order.
     let parts = batch.chunks(BATCH).rev().map(|part| settle_part(queue, keep_completed, part));
     Ok(try_join_all(parts).await?.into_iter().rev().flatten().collect())
 }

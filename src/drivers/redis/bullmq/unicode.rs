@@ -1,6 +1,6 @@
 //! Repairs the JSON of JavaScript, whose text can end inside an emoji.
 //!
-//! `JSON.stringify` writes the remaining half of the surrogate pair as an escape, such as `\ud83d`. The scripts of BullMQ
+//! `JSON.stringify` writes the remaining half of the surrogate pair as an escape, such as `\ud83d`. BullMQ's scripts
 //! store it as invalid UTF-8. No Rust string can hold either, so both become U+FFFD.
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(super) fn replace_lone_surrogates(json: Bytes) -> Bytes {
     repaired.map_or(json, Bytes::from)
 }
 
-/// Parses a field that a program for Node has written.
+/// Parses a field that a Node.js program has written.
 pub(super) fn parse<T: DeserializeOwned>(json: &Bytes) -> serde_json::Result<T> {
     serde_json::from_str(&String::from_utf8_lossy(&replace_lone_surrogates(json.clone())))
 }

@@ -1,11 +1,13 @@
-//! Sends each command to the server that has its key, and connects again after a loss.
+//! Routes each command to the server that has its key, and reconnects after a loss.
 //!
-//! The cluster client of the crate `redis` repeats a command whose reply was lost, which would duplicate a message. Each
-//! command here has one slot, so following the redirections of the servers is enough.
+//! A [`Connection`] has one [`Link`] at a time to each server that it needs. The `redis` crate's cluster client is not
+//! used, because it repeats a command whose reply was lost, which would duplicate a message. Each command here has one
+//! slot, so following `MOVED` and `ASK` is enough. [`PublishOrder`] keeps pipelined publishes in order during such
+//! redirections.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -16,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::Reply;
-use super::servers::Servers;
+use super::servers::{Servers, address};
 use super::session::{REPLY_TIMEOUT, Request, Session};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
@@ -33,16 +35,23 @@ const REDIRECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_ma
 /// The shortest time between two changes of the server while a cluster is down.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A session whose events are reported.
+const LIST_QUEUES: &str = "list queues";
+
+/// The setting that limits the size of an argument. Above it, the server would close the connection.
+const ARGUMENT_LIMIT: &str = "proto-max-bulk-len";
+
+/// A [`Session`] that reports its connect and its loss, and notices a failover.
+///
+/// Once `watch` has ended, the link is no longer usable, and the next command opens another.
 pub(crate) struct Link {
     pub(crate) session: Session,
     pub(crate) watch: Watch,
-    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of `silence`.
+    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of a timeout.
     pub(super) replaced: CancellationToken,
     /// Cancelled when any link to this server of a cluster has timed out.
     timeout_token: CancellationToken,
     servers: Arc<Servers>,
-    /// The shortest time in which a command was answered.
+    /// The shortest time in which a command got its reply.
     round_trip: Mutex<Option<Duration>>,
     _monitor: AbortOnDropHandle<()>,
 }
@@ -74,7 +83,7 @@ impl Link {
     }
 
     /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
-    /// wait for their own time limits, one after the other, long after a replica has taken over.
+    /// wait for their own timeouts, one after the other, long after a replica has taken over.
     fn abandon_server(&self) {
         if self.servers.in_cluster.load(Ordering::Relaxed) && !self.timeout_token.is_cancelled() {
             self.servers.pass_over(&self.session.host);
@@ -95,6 +104,20 @@ impl Link {
         Ok(reply)
     }
 
+    /// Asks the server for its [`ARGUMENT_LIMIT`], and remembers it in [`Servers::argument_limit`].
+    pub(super) async fn read_argument_limit(&self, operation: &'static str) -> Result<usize> {
+        let command = cmd("CONFIG").arg("GET").arg(ARGUMENT_LIMIT).take();
+        let limit = match self.send::<redis::Value>(Request::new(operation, &command)).await {
+            Ok(reply) => parse_argument_limit(reply),
+            // The user lacks the permission, or the host has removed the command.
+            Err(error) if Reply::of(&error).is_some() => None,
+            Err(error) => return Err(error),
+        };
+        let limit = limit.unwrap_or(usize::MAX);
+        self.servers.argument_limit.store(limit, Ordering::Relaxed);
+        Ok(limit)
+    }
+
     fn has_run_a_command(&self) -> bool {
         self.round_trip.lock().is_some()
     }
@@ -112,13 +135,13 @@ impl Link {
             .inspect_err(|error| self.close_if_broken(error, REPLY_TIMEOUT))
     }
 
-    /// Gives up the link if an error shows that it no longer works. `limit` is the timeout of the failed command.
+    /// Gives up the link if an error shows that it no longer works. `timeout` is that of the failed command.
     fn close_if_broken(&self, error: &Error, timeout: Duration) {
-        // A shorter limit is the choice of a publisher, and says little about the server.
+        // A shorter timeout is the choice of a publisher, and says little about the server.
         if error.kind() == ErrorKind::Timeout && timeout >= REPLY_TIMEOUT {
             self.abandon_server();
         }
-        // A token can expire.
+        // `Unauthorized` is among them because an auth token can expire.
         if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) {
             self.watch.lose(error.clone());
         }
@@ -150,6 +173,7 @@ impl Drop for Link {
     }
 }
 
+/// The link to one server, which reconnects when it is needed.
 type Node = Arc<Reconnecting<Link>>;
 
 /// The servers of a cluster to which commands were redirected.
@@ -197,7 +221,7 @@ impl Connection {
         self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current())
     }
 
-    /// Returns the round trip to the server of a key, once that has answered on its present connection.
+    /// Returns the round trip to the server of a key, once that has replied on its present connection.
     #[cfg(feature = "redis")]
     pub(crate) fn round_trip(&self, key: &str) -> Option<Duration> {
         let link = self.routed_link(key).or_else(|| self.first.current())?;
@@ -230,7 +254,7 @@ impl Connection {
     /// primary until its failover. Publishes that found this out by themselves could not be repeated in their order.
     async fn probe(&self, key: &str) -> Result<()> {
         let is_unready = |reply: &Reply| reply.is_busy() || reply.has(&["CLUSTERDOWN"]);
-        match self.run::<redis::Value>("connect", key, redis::cmd("EXISTS").arg(key)).await {
+        match self.run::<redis::Value>("connect", key, cmd("EXISTS").arg(key)).await {
             // The user may lack the permission.
             Err(error)
                 if error.kind() == ErrorKind::Refused && !Reply::of(&error).is_some_and(is_unready) => {}
@@ -254,16 +278,22 @@ impl Connection {
 
     /// Refuses an argument of `size` bytes if the server of `key` reports a lower limit.
     pub(crate) async fn check_argument(&self, operation: &'static str, key: &str, size: usize) -> Result<()> {
-        let limit = &self.servers.argument_limit;
-        if limit.allows(size) {
+        if size <= self.servers.argument_limit.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Box::pin(async { limit.check(operation, &*self.link(key).await?, size).await }).await
+        // An operator may have raised the limit since it was read.
+        let limit = Box::pin(async { self.link(key).await?.read_argument_limit(operation).await }).await?;
+        check_size(
+            operation,
+            size,
+            limit,
+            "send a smaller message, or raise the server's `proto-max-bulk-len`",
+        )
     }
 
-    /// Returns an error unless a server answers. A missing permission is an answer.
+    /// Returns an error unless a server replies. A denied permission counts as a reply.
     pub(crate) async fn ping(&self) -> Result<()> {
-        match self.run::<()>("check health", "", &redis::cmd("PING")).await {
+        match self.run::<()>("check health", "", &cmd("PING")).await {
             Err(error) if super::errors::is_denial(&error) => Ok(()),
             answer => answer,
         }
@@ -285,6 +315,8 @@ impl Connection {
     }
 
     /// Like [`send`](Self::send), and also returns the link on which the command has run.
+    ///
+    /// With a `turn`, each attempt first waits for the previous publish to the same key.
     pub(super) async fn follow<T: FromRedisValue>(
         &self,
         mut link: Arc<Link>,
@@ -335,6 +367,8 @@ impl Connection {
         is_due
     }
 
+    /// Returns the node at `host`. After `MOVED`, it also becomes the route for the slot of `key`. `only_once` is true
+    /// for `ASK`.
     fn redirect(&self, host: Address, key: &str, only_once: bool) -> Node {
         let target = self.node_at(host);
         if !only_once {
@@ -356,25 +390,7 @@ impl Connection {
             node.close();
         }
     }
-}
 
-fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) -> Node {
-    let all = Arc::clone(servers);
-    Arc::new(Reconnecting::new(&servers.dialer, move || Link::open(Arc::clone(&all), host.clone(), purpose)))
-}
-
-/// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
-pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
-    let (name, port) = text.rsplit_once(':')?;
-    let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
-    Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
-}
-
-// JOINED: Searches the keys of a server, or of all servers of a cluster.
-
-const LIST_QUEUES: &str = "list queues";
-
-impl Connection {
     /// Returns the keys of one type that match a pattern. Leaves out those that are not UTF-8.
     pub(crate) async fn search(&self, kind: &str, pattern: &str, in_cluster: bool) -> Result<Vec<String>> {
         let first = self.first.get().await?;
@@ -390,6 +406,11 @@ impl Connection {
         }
         Ok(keys)
     }
+}
+
+fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) -> Node {
+    let all = Arc::clone(servers);
+    Arc::new(Reconnecting::new(&servers.dialer, move || Link::open(Arc::clone(&all), host.clone(), purpose)))
 }
 
 async fn scan_keys(session: &Session, kind: &str, pattern: &str) -> Result<Vec<String>> {
@@ -412,66 +433,20 @@ fn primaries(nodes: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| line.split([' ', '@']).nth(1))
 }
 
-// JOINED: Refuses an argument above `proto-max-bulk-len`, at which the server would close the connection.
-
-const SETTING: &str = "proto-max-bulk-len";
-
-/// The limit that a server has reported last, or `usize::MAX` if it does not reveal it.
-///
-/// The limit is read in advance, because a question before each large message would let later messages overtake it.
-pub(super) struct ArgumentLimit(AtomicUsize);
-
-impl ArgumentLimit {
-    pub(super) fn unknown() -> Self {
-        Self(AtomicUsize::new(usize::MAX))
-    }
-
-    /// Asks the server for its limit, and remembers it.
-    pub(super) async fn read(&self, operation: &'static str, link: &Link) -> Result<usize> {
-        let command = cmd("CONFIG").arg("GET").arg(SETTING).take();
-        let limit = match link.send::<redis::Value>(Request::new(operation, &command)).await {
-            Ok(reply) => parse(reply),
-            // The user lacks the permission, or the host has removed the command.
-            Err(error) if Reply::of(&error).is_some() => None,
-            Err(error) => return Err(error),
-        };
-        let limit = limit.unwrap_or(usize::MAX);
-        self.0.store(limit, Ordering::Relaxed);
-        Ok(limit)
-    }
-
-    /// Returns true if an argument of this size needs no [`check`](Self::check).
-    pub(super) fn allows(&self, size: usize) -> bool {
-        size <= self.0.load(Ordering::Relaxed)
-    }
-
-    /// Refuses an argument above the current limit of a server, which an operator may have raised.
-    pub(super) async fn check(&self, operation: &'static str, link: &Link, size: usize) -> Result<()> {
-        let limit = self.read(operation, link).await?;
-        check_size(
-            operation,
-            size,
-            limit,
-            "send a smaller message, or raise the server's `proto-max-bulk-len`",
-        )
-    }
-}
-
 /// Returns `None` for the reply of a server or a proxy that has no such setting.
-fn parse(reply: redis::Value) -> Option<usize> {
+fn parse_argument_limit(reply: redis::Value) -> Option<usize> {
     let settings: HashMap<String, usize> = redis::from_redis_value(reply).ok()?;
-    settings.get(SETTING).copied().filter(|limit| *limit > 0)
+    settings.get(ARGUMENT_LIMIT).copied().filter(|limit| *limit > 0)
 }
-
-// JOINED: Keeps the order of pipelined publishes while a cluster redirects them.
-// JOINED:
-// JOINED: A server runs the commands of one socket in order. So a publish is sent on a link only when the one before it has
-// JOINED: ended, or was sent on the same link.
 
 /// The address in memory of the link on which a publish was sent last. The channel closes when the publish ends.
 type Position = watch::Receiver<Option<usize>>;
 
-/// The latest unfinished publish for each key.
+/// Keeps the order of pipelined publishes while a cluster redirects them. Holds the latest unfinished publish for each
+/// key.
+///
+/// A server runs the commands of one socket in order. So a publish is sent on a link only when the one before it has
+/// ended, or was sent on the same link.
 #[derive(Default)]
 pub(super) struct PublishOrder(Mutex<HashMap<String, Position>>);
 
@@ -487,7 +462,7 @@ impl PublishOrder {
     }
 }
 
-/// The place of one publish.
+/// The position of one publish in a [`PublishOrder`]. Dropping it lets the next publish use any link.
 pub(super) struct Turn<'a> {
     order: &'a PublishOrder,
     key: &'a str,
@@ -498,7 +473,7 @@ pub(super) struct Turn<'a> {
 impl Turn<'_> {
     /// Waits until the publish may be sent on this link. The caller must then send it at once.
     ///
-    /// The time limit of the publish bounds this wait. A shorter limit would give up the order without an error.
+    /// The timeout of the publish bounds this wait. A shorter one would give up the order without an error.
     pub(super) async fn wait(&self, link: &Arc<Link>) {
         let position = Some(Arc::as_ptr(link).addr());
         if let Some(mut previous) = self.previous.clone() {

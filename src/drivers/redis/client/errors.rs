@@ -1,4 +1,6 @@
-//! Maps the errors of the client and the replies of the server to their kinds.
+//! Maps the errors of the `redis` crate and the server's error replies to an [`Error`] with a kind.
+//!
+//! An error reply stays the source of its `Error`, so callers can inspect it with [`Reply::of`].
 
 use std::error::Error as _;
 
@@ -30,11 +32,14 @@ impl Reply {
         &self.0
     }
 
+    /// Returns true if any word of the reply is one of these error codes.
+    ///
     /// Redis 6.2 reports the errors of commands in scripts with the code `ERR`, and their own code further on.
     pub(crate) fn has(&self, codes: &[&str]) -> bool {
         self.0.split(' ').any(|word| codes.contains(&word.trim_start_matches('-')))
     }
 
+    /// Returns true if the reply contains any of these texts.
     pub(crate) fn says(&self, texts: &[&str]) -> bool {
         texts.iter().any(|text| self.0.contains(text))
     }
@@ -52,9 +57,9 @@ impl Reply {
 
     pub(crate) fn into_error(self, operation: &'static str) -> Error {
         let new = |kind| Error::new(kind, operation);
-        let lasting = |text: &str| new(ErrorKind::Refused).with_transient(false).with_message(text);
+        let permanent = |text: &str| new(ErrorKind::Refused).with_transient(false).with_message(text);
         let error = if self.is_denial() {
-            lasting(&format!("{self}; see the permissions in `docs/reference/redis.md`"))
+            permanent(&format!("{self}; see the permissions in `docs/reference/redis.md`"))
                 .for_missing_permission()
         } else if self.has(&["WRONGPASS", "NOAUTH", "DENIED"]) {
             new(ErrorKind::Unauthorized)
@@ -64,7 +69,7 @@ impl Reply {
             // The connection ends. The name of a replica may lead to the new primary by now.
             new(ErrorKind::Disconnected)
         } else if self.has(&["WRONGTYPE"]) {
-            lasting(
+            permanent(
                 "a Redis key for this queue already exists with the wrong type (a queue must be a stream); \
                  choose another queue name",
             )
@@ -104,7 +109,7 @@ pub(crate) fn is_denial(error: &Error) -> bool {
     Reply::of(error).is_some_and(Reply::is_denial)
 }
 
-/// Returns true if an error of an operation on a queue may pass.
+/// Returns true if an error of an operation on a queue should be reported as transient.
 ///
 /// A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the message of a
 /// forbidden settlement.

@@ -1,4 +1,6 @@
-//! Waits for new entries of streams, on a separate connection.
+//! Waits for new stream entries with a blocking `XREAD`, on a separate connection.
+//!
+//! `XREAD` consumes nothing, so an idle source uses it only to learn when to fetch again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ type Read = Shared<BoxFuture<'static, Result<bool>>>;
 
 /// Listens to the same streams in each call.
 ///
-/// The server stays blocked when a caller gives up, and answers nothing else on this connection. So the next call
+/// The server stays blocked when a caller gives up, and replies to nothing else on this connection. So the next call
 /// continues that read. Its ids are older, so it misses no entry.
 pub(crate) struct Listener {
     connection: Arc<Connection>,

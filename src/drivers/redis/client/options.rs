@@ -1,4 +1,8 @@
-//! Reads the URL of Redis, with the parameters of other clients.
+//! Parses a Redis URL, for both drivers.
+//!
+//! A service often shares its URL with clients in other languages. So their parameters for TLS, the login and the
+//! database are understood, and those that only tune them are ignored. Each `take_*` function removes the parameters
+//! that it reads, and any that remain are an error.
 
 use std::mem::take;
 use std::time::Duration;

@@ -1,4 +1,8 @@
-//! Sends the commands that add messages, and decides when their outcome is unknown.
+//! Sends the commands that publish messages, for both drivers.
+//!
+//! A [`Window`] bounds the unconfirmed messages. A publish is confirmed once the server has replied, and the required
+//! replicas have the message. If the reply is lost, the outcome is unknown, so the command is repeated only if that
+//! cannot add a duplicate.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +19,8 @@ use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::window::Window;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The number of places for unconfirmed messages, and the bytes that one place stands for. A full window has 2 MiB, so
-/// it passes a slow network within the time limit.
+/// The number of slots for unconfirmed messages, and the bytes that one slot stands for. A full window has 2 MiB, so it
+/// passes a slow network within the timeout.
 const WINDOW_SLOTS: u32 = 4_096;
 const SLOT_BYTES: usize = 512;
 
@@ -41,8 +45,9 @@ impl PublishCommand<'_> {
             .map(|argument| if let Arg::Simple(bytes) = argument { bytes.len() } else { 0 })
     }
 
-    /// Returns the number of places that the command takes in the window.
+    /// Returns the number of slots that the command takes in the window.
     fn slots(&self, connection: &Connection) -> u32 {
+        // With a digest, `EVAL` and the text of the script are not sent.
         let unsent = if connection.digest(self.command).is_some() { 2 } else { 0 };
         let bytes: usize = self.argument_sizes().skip(unsent).sum();
         let limit = WINDOW_SLOTS as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
@@ -90,6 +95,7 @@ impl Sender {
             Request { timeout: self.timeout, waits_for_move, ..Request::new("publish", publish.command) };
         let slots = publish.slots(connection);
         let mut reply = String::new();
+        // The link that was used, and an error whose outcome is known. The window can replace an error with its own.
         let (used, refusal, kept) = (&OnceLock::new(), &OnceLock::new(), &mut reply);
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
@@ -145,7 +151,7 @@ impl Sender {
         drop(turn);
         let (entry, link) = entry?;
         let entry = entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
-        // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
+        // A publish can stand behind two other `WAIT`s. The other commands of the socket have `REPLY_TIMEOUT`.
         let timeout = (self.timeout / 4).min(REPLY_TIMEOUT / 2);
         link.session.replicas.confirm(connection.servers.options.replicas, timeout).await.map(|()| entry)
     }

@@ -1,4 +1,6 @@
-//! Finds a server that accepts writes, directly or through Sentinels, and logs in.
+//! Finds a server that accepts writes, directly or through Sentinels, and opens a logged-in [`Session`] to it.
+//!
+//! Sentinels are asked with overlapping requests, so that a silent one does not delay the result.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -14,7 +16,6 @@ use redis::{Value, cmd};
 use tokio_util::sync::CancellationToken;
 
 use super::LOG;
-use super::connection::{ArgumentLimit, address};
 use super::errors::optional;
 use super::options::{Options, Sentinel};
 use super::session::{Digests, REPLY_TIMEOUT, Session};
@@ -25,14 +26,23 @@ use crate::network::connection::Credentials;
 use crate::network::tls::Encryption;
 use crate::network::url::Address;
 
-/// The servers of one broker.
+/// The time between two requests to a Sentinel.
+const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time after which the next Sentinel is asked, too. The earlier ones can still reply.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// What all connections of one broker share: its options, and what they have learned about its servers.
 pub(crate) struct Servers {
     pub(crate) options: Options,
     pub(crate) dialer: Arc<Dialer>,
     /// Set by the first connection.
     pub(super) digests: OnceLock<Digests>,
     pub(super) in_cluster: AtomicBool,
-    pub(super) argument_limit: ArgumentLimit,
+    /// The `proto-max-bulk-len` that a server has reported last, or `usize::MAX` if it does not reveal it.
+    ///
+    /// It is read in advance, because asking before each large message would let later messages overtake it.
+    pub(super) argument_limit: AtomicUsize,
     /// The hosts of the URL, and the other known servers of a cluster.
     hosts: Mutex<Vec<Address>>,
     /// The host names that the servers of a cluster announce, by their addresses.
@@ -61,7 +71,7 @@ impl Servers {
             dialer,
             digests: OnceLock::new(),
             in_cluster: AtomicBool::new(false),
-            argument_limit: ArgumentLimit::unknown(),
+            argument_limit: AtomicUsize::new(usize::MAX),
         })
     }
 
@@ -98,7 +108,7 @@ impl Servers {
         self.dialer.pass_over(&self.hosts(), host);
     }
 
-    /// Returns the token that the links to a server share, until one of them finds it silent.
+    /// Returns the token that all links to a server share. A link that times out cancels it, which ends the others.
     pub(super) fn timeout_token(&self, host: &Address) -> CancellationToken {
         let mut timeout_tokens = self.timeout_tokens.lock();
         timeout_tokens.retain(|_, token| !token.is_cancelled());
@@ -126,6 +136,7 @@ impl Servers {
         Ok(self.dialer.any(&hosts, REPLY_TIMEOUT, |host| self.reach(host, &access)).await?.0)
     }
 
+    /// Opens a session through one host of the URL: to that server itself, or to the primary that this Sentinel names.
     async fn reach(&self, host: Address, access: &Access) -> Result<Session> {
         let Some(sentinel) = &self.options.sentinel else {
             let session = self.open(host, access).await?;
@@ -166,35 +177,7 @@ impl Servers {
         }
         Ok(session)
     }
-}
 
-async fn refuse_replica(session: Session) -> Result<Session> {
-    match hello_field(&session, "role").await?.as_deref() {
-        // In a cluster, a replica redirects to its primary.
-        Some("replica") if hello_field(&session, "mode").await?.as_deref() != Some("cluster") => {
-            Err(Error::new(ErrorKind::Disconnected, "connect")
-                .with_message("the server is a replica, but windlass needs the primary"))
-        }
-        _ => Ok(session),
-    }
-}
-
-/// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
-pub(crate) async fn hello_field(session: &Session, name: &str) -> Result<Option<String>> {
-    let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
-    let field = fields.into_iter().find(|(found, _)| found == name);
-    Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))
-}
-
-// JOINED: Asks the Sentinels for the primary, and lets no silent one delay the answer.
-
-/// The time between two questions to a Sentinel.
-const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The time after which the next Sentinel is asked, too. The earlier ones can still answer.
-const HEAD_START: Duration = Duration::from_millis(250);
-
-impl Servers {
     /// Starts `attempt` with one Sentinel after the other, and returns the first success.
     pub(super) async fn race_sentinels<T, F: Future<Output = Result<T>>>(
         &self,
@@ -234,13 +217,14 @@ impl Servers {
         }
     }
 
+    /// Polls the Sentinels, and returns when one names another primary.
     async fn watch_primary(&self, sentinel: &Sentinel, primary: &Address) -> Result<()> {
         let access = self.access().await?;
         let query_any = || self.race_sentinels(|host| sentinel.query(host, &access));
         let mut asked_at = SystemClock.now();
         let (mut session, mut named) = query_any().await?;
         while named == *primary {
-            // A Sentinel that is always slow must not cause new connections for each question.
+            // A Sentinel that is always slow must not cause new connections for each request.
             let hedge_delay = HEAD_START + (SystemClock.now() - asked_at);
             SystemClock.sleep(SENTINEL_INTERVAL).await;
             asked_at = SystemClock.now();
@@ -289,4 +273,29 @@ impl Sentinel {
             Error::new(ErrorKind::NotFound, "connect").with_message(text)
         })
     }
+}
+
+/// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
+pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
+    let (name, port) = text.rsplit_once(':')?;
+    let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
+    Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
+}
+
+async fn refuse_replica(session: Session) -> Result<Session> {
+    match hello_field(&session, "role").await?.as_deref() {
+        // In a cluster, a replica redirects to its primary.
+        Some("replica") if hello_field(&session, "mode").await?.as_deref() != Some("cluster") => {
+            Err(Error::new(ErrorKind::Disconnected, "connect")
+                .with_message("the server is a replica, but windlass needs the primary"))
+        }
+        _ => Ok(session),
+    }
+}
+
+/// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
+pub(crate) async fn hello_field(session: &Session, name: &str) -> Result<Option<String>> {
+    let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
+    let field = fields.into_iter().find(|(found, _)| found == name);
+    Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))
 }

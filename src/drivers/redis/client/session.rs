@@ -1,4 +1,8 @@
 //! One socket to one server. It speaks RESP2, which each server and proxy knows.
+//!
+//! Besides the socket, a [`Session`] has the state that is only valid for that socket: the scripts that it has sent
+//! ([`SentScripts`]), the time of its last data ([`ReadProgress`]), and its `WAIT` for replicas ([`Replicas`]). Routing
+//! and reconnecting are in `connection`.
 
 use std::collections::HashSet;
 use std::pin::pin;
@@ -26,12 +30,21 @@ use crate::network::socket::{self, Socket};
 use crate::network::tls::Encryption;
 use crate::network::url::Address;
 
-/// The time limit for connecting, and for each reply. Arriving data extends the latter.
+/// The timeout for connecting, and for each reply. Arriving data extends the latter.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of commands that can wait for the socket. It exceeds the window for publishing, because a command that
 /// waits for room can be overtaken.
 const QUEUED_COMMANDS: usize = 16_384;
+
+/// The time without data after which a reply no longer counts as arriving.
+const MAX_GAP: Duration = Duration::from_secs(1);
+
+/// The longest time by which arriving data extends a timeout.
+const MAX_EXTENSION: Duration = Duration::from_secs(60);
+
+/// The time after which a socket asks again whether its server still has no replica.
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A command with the details of its call.
 #[derive(Clone, Copy)]
@@ -39,7 +52,7 @@ pub(crate) struct Request<'a> {
     pub(crate) operation: &'static str,
     pub(crate) command: &'a Cmd,
     pub(crate) timeout: Duration,
-    /// True if the command goes to the server of a cluster that is importing its key.
+    /// True after an `ASK` redirection: the command follows `ASKING`, on the server that is importing its slot.
     pub(crate) asking: bool,
     /// True if the command is repeated for a while if its keys are on two servers of a cluster.
     pub(crate) waits_for_move: bool,
@@ -66,7 +79,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Connects without a login. The caller sets the time limit.
+    /// Connects without a login. The caller sets the timeout.
     pub(crate) async fn open(host: Address, encryption: Option<&Encryption>) -> Result<Self> {
         let progress = ReadProgress::default();
         let socket = progress.observe(open_socket(&host, encryption).await?);
@@ -166,7 +179,7 @@ impl Session {
 
     async fn await_reply<F: Future + Unpin>(&self, timeout: Duration, mut reply: F) -> Option<F::Output> {
         match within(&SystemClock, timeout, &mut reply).await {
-            // A shorter limit is the choice of the caller.
+            // A shorter timeout is the choice of the caller.
             None if timeout >= REPLY_TIMEOUT => self.progress.while_receiving(reply).await,
             reply => reply,
         }
@@ -182,17 +195,9 @@ async fn open_socket(host: &Address, encryption: Option<&Encryption>) -> Result<
     Box::pin(socket::open(host, encryption)).await
 }
 
-// JOINED: Tells a large reply on a slow network from a silent server.
-// JOINED:
-// JOINED: If a fetch timed out while its reply arrives, its messages would stay hidden until their leases end.
-
-/// The time without data after which a reply no longer counts as arriving.
-const MAX_GAP: Duration = Duration::from_secs(1);
-
-/// The longest time by which arriving data extends a timeout.
-const MAX_EXTENSION: Duration = Duration::from_secs(60);
-
-/// The time at which a socket has last received data.
+/// The time at which a socket has last received data, to tell a large reply on a slow network from a silent server.
+///
+/// If a fetch timed out while its reply is arriving, its messages would stay hidden until their leases end.
 #[derive(Default)]
 pub(super) struct ReadProgress(Arc<Mutex<Option<Instant>>>);
 
@@ -221,9 +226,8 @@ impl ReadProgress {
     }
 }
 
-// JOINED: Sends the digest of a script instead of its text, if the user has `+evalsha`.
-
-/// The scripts that run often, with their digests.
+/// The scripts that run often, with their SHA-1 digests. If the user has `+evalsha`, a digest is sent instead of the
+/// text.
 pub(super) struct Digests(Vec<(&'static str, String)>);
 
 impl Digests {
@@ -245,7 +249,7 @@ impl Digests {
 
 /// Asks for a script that does not exist. If the first messages found out instead, their repeats could be overtaken.
 ///
-/// The first question has no key, because a key that the user may not access would be an entry in the `ACL LOG`, and
+/// The first probe has no key, because a key that the user may not access would be an entry in the `ACL LOG`, and
 /// would hide that the server is loading its data. Some servers refuse that before they look at the digest.
 async fn accepts_digests(session: &Session) -> Result<bool> {
     for keys in [&[][..], &["windlass:absent"]] {
@@ -311,18 +315,10 @@ impl SentScripts {
     }
 }
 
-// JOINED: Waits until replicas have the messages that a connection has added.
-// JOINED:
-// JOINED: Unless the URL has a number, one replica must have a message while the server has any. Replicas come and go, as after a
-// JOINED: failover, so a socket asks for them again from time to time, and whenever none has answered.
-
-/// The time after which a socket asks again whether its server still has no replica.
-const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
 /// A wait for all earlier writes of the socket.
 type Wait = Shared<BoxFuture<'static, Result<()>>>;
 
-/// The last news about the replicas of a server.
+/// Whether a server had a replica when it was last asked.
 #[derive(Clone, Copy)]
 enum ReplicaStatus {
     Online,
@@ -343,7 +339,10 @@ impl ReplicaStatus {
     }
 }
 
-/// The waits of one socket.
+/// Waits until replicas have the messages that this socket has added.
+///
+/// Unless the URL has a number, one replica must have a message while the server has any. Replicas come and go, as
+/// after a failover, so a socket asks for them again from time to time, and whenever none has acknowledged a write.
 ///
 /// A `WAIT` blocks all later commands. So only one runs at a time, and the publishes that end meanwhile share the next.
 pub(super) struct Replicas {
@@ -363,7 +362,7 @@ impl Replicas {
         *self.server.status.lock() = ReplicaStatus::of(info);
     }
 
-    /// Returns `Unconfirmed` unless the `wanted` replicas get all answered writes within `limit`. Cancel safe.
+    /// Returns `Unconfirmed` unless the `wanted` replicas get all completed writes within `timeout`. Cancel safe.
     pub(super) async fn confirm(&self, wanted: Option<u16>, timeout: Duration) -> Result<()> {
         if !wanted.map_or_else(|| self.server.may_have_replica(), |count| count > 0) {
             return Ok(());

@@ -1,4 +1,6 @@
-//! Opens the first connection, and finds out what the server reveals about itself.
+//! Opens a broker's first connection, and checks the server's version, mode, persistence and eviction policy.
+//!
+//! [`Profile::read`] does that once. A source repeats the check for risky settings with a [`RiskWatch`].
 
 use std::sync::atomic::Ordering;
 
@@ -14,12 +16,12 @@ use crate::engine::Findings;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::url::invalid;
 
-/// The way in which a driver stores its leases.
+/// Which of a driver's keys have a time to live. The `volatile-*` eviction policies can delete those.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Locks {
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     None,
-    /// Keys with a time to live, which more policies evict.
+    /// The locks of jobs have one.
     Expire,
     /// All keys of the queue have a time to live.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
@@ -86,7 +88,8 @@ fn check_server(info: &InfoDict) -> Result<()> {
 /// The subject and the text of a warning about a setting.
 type Risk = (&'static str, &'static str);
 
-/// `keys` is the first word of a policy. Some hosts do not report their memory limit.
+/// Returns true if the eviction policy starts with `keys`, unless the server reports no memory limit. Some hosts omit
+/// the limit.
 fn evicts(info: &InfoDict, keys: &str) -> bool {
     info.get::<String>("maxmemory").as_deref() != Some("0")
         && info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
@@ -121,7 +124,7 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
 /// Finds the risky settings of a server while a source is open.
 pub(crate) struct RiskWatch {
     /// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
-    /// further question would be an entry in the `ACL LOG` of the server.
+    /// further `INFO` would be an entry in the `ACL LOG` of the server.
     logged: Option<Mutex<Vec<Risk>>>,
     locks: Locks,
 }
@@ -181,7 +184,7 @@ async fn inspect(
         check_wait(session).await?;
     }
     session.replicas.note(info.as_ref());
-    servers.argument_limit.read("connect", &link).await?;
+    link.read_argument_limit("connect").await?;
     servers.digests.get_or_init(|| digests);
     Ok((mode == "cluster", info))
 }

@@ -1,4 +1,7 @@
-//! The methods of a broker on Redis.
+//! Implements [`Backend`] and [`Tools`] for Redis Streams.
+//!
+//! Most methods resolve a name to a [`Queue`], and pass the call to it or to the [`Publisher`]. Publishes, sources,
+//! shared rate limits and the renewals of exclusive queues have separate connections, so that none delays the others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,12 +102,13 @@ impl RedisBackend {
         owner.open(self.driver(queue, dead_letters, &options)).await
     }
 
-    /// Returns a queue at the place where windlass creates it.
+    /// Returns a queue with the key that `create_queue` uses, and with the default group. Does no I/O.
     fn default_queue(&self, name: &str) -> Queue {
         self.queue(name, Stream::of(name, self.profile.in_cluster), &SourceOptions::default())
     }
 
-    /// Returns a queue. If another program has created `orders.dlq`, its key has no braces.
+    /// Returns a queue with its actual key. windlass stores `orders.dlq` as `{orders}.dlq`, but another program may use
+    /// the plain name.
     async fn find(&self, name: &str, options: &SourceOptions) -> Result<Queue> {
         let own = Stream::of(name, self.profile.in_cluster);
         let is_plain = own.key != name && !self.is_visible(&own.key).await? && self.is_visible(name).await?;

@@ -1,7 +1,14 @@
-//! Lists, counts and browses queues, and changes waiting messages by the keys that a scan has found.
+//! Lists queues, and counts, reads and changes their messages without delivering them.
 //!
-//! A key is `s <id>` for an entry of the stream, and `r <id>` for one of the retries. A delayed message has
-//! `d <score> <hash>`, or `o <score> <hash>` if it is only for this group.
+//! A scan gives each message a [`StorageKey`], which `change.lua`, `hold.lua` and `keyed/change.lua` parse:
+//!
+//! | key | message |
+//! |---|---|
+//! | `s <id>` | an entry of the stream |
+//! | `r <id>` | an entry of the group's retry stream |
+//! | `d <score> <hash>` | a delayed message for all groups |
+//! | `o <score> <hash>` | a delayed message only for this group |
+//! | `t <ticket>` | an admitted message of a keyed queue, as `keyed/state.lua` describes |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,9 +29,6 @@ use crate::broker::backend::{
 use crate::broker::{ListedQueue, QueueStats};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::errors::{is_denial, optional};
-use crate::drivers::redis::streams::message::{self, Fields};
-use crate::drivers::redis::streams::queue::Queue;
-use crate::drivers::redis::streams::scripts;
 use crate::drivers::shared::escaping;
 use crate::error::{ErrorKind, Result};
 
@@ -38,10 +42,14 @@ const MAX_PAGES: usize = 1_000;
 /// The limit for the messages of a scan whose lease is over. A killed redrive leaves fewer.
 const MAX_RETURNING: usize = 20_000;
 
+/// The key of a message that other readers may need, and that must therefore not be changed.
 const SHARED: StorageKey = StorageKey::Fixed(
     "windlass does not change a stream that has other consumer groups or was created by another application; \
      to skip entries instead, use `XGROUP SETID`",
 );
+
+/// The prefix of the storage key of a message in a keyed queue.
+const TICKET: &[u8] = b"t ";
 
 /// The last delivered entry of a stream, and the entries whose lease is over.
 type StreamScan = (String, Vec<Entry>);
@@ -49,8 +57,17 @@ type StreamScan = (String, Vec<Entry>);
 /// The score, the hash, the id and the fields of a delayed message.
 type Member = (String, String, String, Fields);
 
-/// The reply of `activity.lua`.
+/// The reply of `activity.lua`: the age of the oldest pending entry in milliseconds, the presence of consumers, the
+/// other groups if this one is missing, true for a keyed queue, true if the group exists, and the totals (settled,
+/// retried, dead-lettered, position).
 type Activity = (Option<u64>, String, Vec<String>, bool, bool, Option<(u64, u64, u64, u64)>);
+
+/// The reply of `keyed/count.lua`: the limit for each key, the busiest keys, the milliseconds for which a message has
+/// waited although its key is free, and the fields of a [`RetryingKey`].
+type KeyedCounts = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
+
+/// The ticket, the end of the delay, the id and the fields of a message.
+type ListedTicket = (Bytes, Option<u64>, String, Fields);
 
 /// Finds the streams that are queues, and their groups.
 pub(super) async fn list(connection: &Connection, in_cluster: bool) -> Result<Vec<ListedQueue>> {
@@ -158,9 +175,9 @@ impl Queue {
         let returning = if is_delayed || is_in_flight { 1 } else { visitor.left().min(MAX_RETURNING) };
         let (is_exclusive, main, retries, is_keyed): (bool, StreamScan, StreamScan, bool) =
             self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
-        let key = |place: char, position: &str| match place {
+        let key = |prefix: char, position: &str| match prefix {
             's' | 'd' if !is_exclusive => SHARED,
-            _ => format!("{place} {position}").into(),
+            _ => format!("{prefix} {position}").into(),
         };
         if is_keyed {
             self.scan_tickets(&mut visitor).await?;
@@ -172,18 +189,19 @@ impl Queue {
             self.scan_stream(&self.stream.key, main.0, |id| key('s', id), &mut visitor).await?;
             self.scan_stream(&self.stream.retries(&self.group), retries.0, |id| key('r', id), &mut visitor)
                 .await?;
-            for (place, entries) in [('s', main.1), ('r', retries.1)] {
+            for (prefix, entries) in [('s', main.1), ('r', retries.1)] {
                 for (id, fields) in entries {
-                    visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(place, &id));
+                    visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(prefix, &id));
                 }
             }
         }
-        for place in ['d', 'o'] {
-            self.scan_delayed(place, |position| key(place, position), &mut visitor).await?;
+        for prefix in ['d', 'o'] {
+            self.scan_delayed(prefix, |position| key(prefix, position), &mut visitor).await?;
         }
         Ok(())
     }
 
+    /// Visits the messages in flight, in the stream and then in the retry stream.
     async fn scan_pending(&self, visitor: &mut Visitor<'_>) -> Result<()> {
         for of_retries in [false, true] {
             let mut position = Some("0-0".to_owned());
@@ -223,14 +241,14 @@ impl Queue {
     /// Visits the messages of a sorted set whose delay has not ended. For another part, visits those whose delay has.
     async fn scan_delayed(
         &self,
-        place: char,
+        prefix: char,
         key: impl Fn(&str) -> StorageKey,
         visitor: &mut Visitor<'_>,
     ) -> Result<()> {
         let (mut start, mut skip) = (Some("-inf".to_owned()), 0_u64);
         while let (Some(score), wanted @ 1..) = (&start, visitor.wanted()) {
             let mut range = self.script(&scripts::DELAYED_PAGE);
-            range.arg(place.to_string()).arg(visitor.part() != Part::Delayed).arg(score).arg(skip);
+            range.arg(prefix.to_string()).arg(visitor.part() != Part::Delayed).arg(score).arg(skip);
             let page: Vec<Member>;
             (page, start, skip) = self.run("browse", range.arg(wanted).arg(Visitor::PAGE_BYTES)).await?;
             for (score, hash, id, fields) in page {
@@ -252,6 +270,7 @@ impl Queue {
         Ok(self.run::<u64>("change messages", &script).await? + self.change_tickets(change, keys).await?)
     }
 
+    /// Takes or releases the lock on a dead letter that is being redriven. Returns true if it is held now.
     pub(super) async fn hold(&self, step: Hold, key: &StorageKey) -> Result<bool> {
         if step == Hold::Delete {
             self.change(Change::Delete, std::slice::from_ref(key)).await?;
@@ -259,24 +278,7 @@ impl Queue {
         let millis = if step == Hold::Take { Hold::MILLIS } else { 0 };
         self.run("redrive", self.script(&scripts::HOLD).arg(key.text()).arg(millis)).await
     }
-}
 
-// JOINED: Counts, reads and changes the admitted messages of a keyed queue. A scan gives each the key `t <ticket>`.
-
-const TICKET: &[u8] = b"t ";
-
-/// The limit, the busiest keys, the milliseconds for which a message has waited although it has its turn, and the fields
-/// of a [`RetryingKey`].
-type KeyedCounts = (u32, Vec<(Bytes, u64)>, Option<u64>, Option<(Bytes, u64)>);
-
-/// The ticket, the end of the delay, the id and the fields of a message.
-type ListedTicket = (Bytes, Option<u64>, String, Fields);
-
-pub(super) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
-    key.text()?.strip_prefix(TICKET)
-}
-
-impl Queue {
     /// Adds the keys to a survey, whose oldest pending entry may only wait for its key.
     pub(super) async fn survey_keys(&self, survey: Survey) -> Result<Survey> {
         let counted = self
@@ -294,6 +296,7 @@ impl Queue {
         Ok(Survey { keys, oldest_other: unattended.map(Duration::from_millis), ..survey })
     }
 
+    /// Visits the admitted messages of a keyed queue.
     pub(super) async fn scan_tickets(&self, visitor: &mut Visitor<'_>) -> Result<()> {
         let parts: &[_] = match visitor.part() {
             Part::Delayed => &["delayed"],
@@ -330,4 +333,8 @@ impl Queue {
         let script = self.script(&scripts::KEYED_CHANGE).arg(change == Change::RunNow).arg(tickets).take();
         self.run("change messages", &script).await.map_err(explain_keyed)
     }
+}
+
+pub(super) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
+    key.text()?.strip_prefix(TICKET)
 }

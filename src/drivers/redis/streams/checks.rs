@@ -1,4 +1,7 @@
-//! Checks that a source can work: when it opens, and at each later look.
+//! Checks that a source can work: its ACL permissions, its consumer group, and the server's settings.
+//!
+//! The driver runs this when the source opens, and at each periodic check. Joining the group also recreates it if it is
+//! missing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -12,7 +15,8 @@ use crate::drivers::redis::client::startup::RiskWatch;
 use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
-/// The access rules without which the only group of an own queue can still receive and ack.
+/// The ACL rules without which a source can still receive and ack, if it has the only group of a queue from
+/// `create_queue`.
 const OPTIONAL_RULES: [&str; 10] =
     ["+del", "+get", "+xadd", "+xclaim", "+xgroup|create", "+xrange", "+xread", "+xtrim", "+zadd", "+zrem"];
 
@@ -31,14 +35,14 @@ impl Checks {
         Self { risks, is_permitted: AtomicBool::new(false), lost_connections: AtomicU64::new(0) }
     }
 
-    /// Lets the next look probe the permissions if this error is a denial.
+    /// Lets the next check probe the permissions if this error is a denial.
     pub(super) fn note(&self, error: &Error) {
         if is_denial(error) {
             self.is_permitted.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Checks the permissions, joins the group, and reads the settings. `chosen` is the dead-letter queue of the options.
+    /// Checks the permissions, joins the group, and reads the settings. `custom_dlq` is from the source's options.
     pub(super) async fn check(
         &self,
         Check { operation, is_first }: Check,
@@ -95,7 +99,7 @@ impl Checks {
     }
 }
 
-/// Returns an error that names the access rules that a consumer lacks, or warns and returns false if it can work without.
+/// Returns an error that names the ACL rules that a consumer lacks, or warns and returns false if it can work without.
 async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mut Findings) -> Result<bool> {
     let failed: Vec<(String, String)> = queue.run(operation, &queue.script(&scripts::PROBE)).await?;
     let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());

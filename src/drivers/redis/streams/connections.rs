@@ -1,7 +1,7 @@
 //! Chooses the connections of a source.
 //!
 //! Quiet sources share one connection for their commands, and a few [blocked reads](super::shared_listener). A source with
-//! traffic opens two of its own, so that its replies hold up no other source, and nothing delays its next read. It uses
+//! traffic opens two dedicated ones, so that its replies hold up no other source, and nothing delays its next read. It uses
 //! the shared ones until these are open, and again when they are lost.
 
 use std::mem::take;
@@ -23,7 +23,7 @@ use crate::error::{Chain, Escaped, Result};
 /// A source has traffic if two fetches within this time have found messages, or were woken for them.
 const BUSY_GAP: Duration = Duration::from_secs(5);
 
-/// The time without such a fetch after which a waiting source closes its own connections.
+/// The time without such a fetch after which a waiting source closes its dedicated connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The connections that only one source uses. Dropping it closes them.
@@ -66,6 +66,7 @@ impl Dedicated {
     }
 }
 
+/// The connections of one source: the shared ones, and its [`Dedicated`] ones while it has traffic.
 pub(super) struct Connections {
     shared: Arc<Queue>,
     listener: SharedListener,
@@ -77,6 +78,7 @@ struct State {
     dedicated: Option<Arc<Dedicated>>,
     /// The last fetch that has found messages, or was woken for them. Another process may have been faster.
     active_at: Option<Instant>,
+    /// True if a wait has ended since the last fetch.
     is_woken: bool,
 }
 
@@ -97,6 +99,7 @@ impl Connections {
         self.dedicated().map_or_else(|| Arc::clone(&self.shared), |dedicated| Arc::clone(&dedicated.queue))
     }
 
+    /// Records a fetch, and starts to open dedicated connections if the source has traffic.
     pub(super) fn note_fetch(&self, has_messages: bool) {
         if self.dedicated().is_some() {
             self.listener.leave();
@@ -141,6 +144,7 @@ impl Connections {
         Ok(())
     }
 
+    /// Returns the time until the dedicated connections are closed, or `None` if there are none.
     fn time_until_idle(&self) -> Option<Duration> {
         let state = self.state.lock();
         let active_at = state.dedicated.as_ref().and(state.active_at)?;

@@ -1,4 +1,11 @@
-//! The driver of a source. Settles the messages of one group, and leaves their fetching to a [`Receiver`].
+//! Implements [`Driver`] for one consumer group. Settles messages, and leaves fetching to a [`Receiver`].
+//!
+//! A batch is settled by `settle.lua`, by `keyed/settle.lua` for a keyed queue, or by the cheaper `ack.lua` if it has
+//! only acks. A stream entry cannot change, so a retry, a requeue or a dead letter adds a copy, and then removes the
+//! original.
+//!
+//! A script can reach only one slot of a cluster. So a dead letter for a queue in another slot moves in separate steps,
+//! and a crash between them duplicates it.
 
 use std::sync::Arc;
 
@@ -10,7 +17,7 @@ use super::checks::Checks;
 use super::group::Group;
 use super::message::{self, GROUP_HEADER};
 use super::queue::Queue;
-use super::receiver::{self, Receiver};
+use super::receiver::{Receiver, report_restored};
 use super::scripts;
 use super::shared_listener::SharedReads;
 use super::token::Token;
@@ -27,6 +34,7 @@ use crate::source::{Capabilities, Destination, SourceOptions};
 /// The number of deliveries that one script settles. The server does nothing else meanwhile.
 const BATCH: usize = 1_000;
 
+/// A delivery, and the action that settles it.
 type Step = (Arc<Token>, Action);
 
 pub(super) struct RedisDriver {
@@ -93,6 +101,7 @@ impl RedisDriver {
         Ok(results)
     }
 
+    /// Settles deliveries of a keyed queue. If all are acks, offers them to the next fetch first.
     async fn settle_keyed(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
         let acked_lease =
             |(token, action): &&Step| token.lease.clone().filter(|_| matches!(action, Action::Remove));
@@ -114,6 +123,8 @@ impl RedisDriver {
         Ok((0..steps.len()).map(result).collect())
     }
 
+    /// Settles in one script call. `with_copies` also sends each delivered message, for entries that have been trimmed
+    /// or dropped.
     async fn run_settle_script(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
         let mut script =
             self.queue.script(if is_keyed(steps) { &scripts::KEYED_SETTLE } else { &scripts::SETTLE });
@@ -123,8 +134,9 @@ impl RedisDriver {
         }
         let results: Vec<String> = self.receiver.connections.queue().run("settle", &script).await?;
         if let count @ 1.. = results.iter().filter(|result| *result == "2").count() {
-            receiver::report_restored(&self.queue, count as u64);
+            report_restored(&self.queue, count as u64);
         }
+        // `settle.lua` defines these codes. 2 is a success for an entry that `XGROUP DELCONSUMER` had dropped.
         let mut results = results.iter().map(|result| match result.as_str() {
             "1" | "2" => Ok(()),
             "0" => Err(self.stale()),

@@ -1,4 +1,7 @@
-//! Stores the owners of exclusive queues. All keys of such a queue expire with its lease.
+//! Implements [`Registry`] for exclusive queues (claims and subscriptions), with `ownership.lua`.
+//!
+//! The key `<prefix>.owner` names the owner. All keys of such a queue expire with its lease, so a crashed owner leaves
+//! none behind.
 
 use std::sync::Arc;
 
@@ -25,6 +28,10 @@ impl RedisRegistry {
         }
     }
 
+    /// Runs an `action` of `ownership.lua`, and returns true if the queue is this owner's.
+    ///
+    /// The script relies on the order of the keys: the stream and the owner come first. The three short-lived keys,
+    /// which it does not renew, come last, followed only by the subscribers of a topic.
     async fn run(&self, operation: &'static str, action: &str, ownership: &Ownership) -> Result<bool> {
         let (stream, group) = (self.stream(ownership), DEFAULT_GROUP);
         let mut keys = vec![stream.key.clone(), stream.owner(), stream.trim(), stream.swept(group)];

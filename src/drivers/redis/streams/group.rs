@@ -1,4 +1,11 @@
-//! Joins a consumer group, and remembers enough of it to create it again.
+//! Joins a consumer group, and remembers its position, to create it again if it is deleted or the server loses its
+//! data.
+//!
+//! The receiver records each fetch here. [`Group::join`] runs at each check, and when a fetch or a settlement finds no
+//! group.
+//!
+//! Here and in the scripts, `is_exclusive` means that this group is the only reader of a stream that windlass may trim,
+//! so an ack deletes its entry. That is unrelated to the exclusive queues of `claim` and `subscribe`.
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -6,10 +13,11 @@ use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::error::{ErrorKind, Result};
 
-/// The reply of `join.lua`.
+/// The reply of `join.lua`: `is_exclusive`, the start of the group if it was just created, its last delivered entry and
+/// number of pending entries, and the flags for warnings.
 type JoinReply = (bool, Option<String>, (String, u64), [bool; 4]);
 
-/// The reasons for a lasting warning.
+/// The problems that a join has found, which the check reports as warnings.
 pub(super) struct Joined {
     /// True if an unused default group prevents trimming.
     pub(super) is_held_back: bool,
@@ -27,12 +35,13 @@ pub(super) struct Group {
 #[derive(Default)]
 struct State {
     has_joined: bool,
-    /// True if this was the only group of an own queue.
+    /// True if this was the only group of a stream whose acked entries windlass deletes.
     is_exclusive: bool,
     /// The last entry that the group has received.
     delivered: Option<String>,
     /// An entry up to which the group has acked or skipped all.
     settled: Option<String>,
+    /// The limit of a keyed queue, which a join restores with the group.
     max_per_key: Option<u32>,
 }
 
@@ -63,7 +72,7 @@ impl Group {
         let mut join = queue.script(&scripts::JOIN);
         {
             let state = self.state();
-            // Acks delete the entries of an exclusive queue, so an earlier start repeats only those that were in flight.
+            // With `is_exclusive`, acks delete entries, so an earlier start repeats only those that were in flight.
             let start = if state.is_exclusive { &state.settled } else { &state.delivered };
             join.arg(state.is_exclusive)
                 .arg(self.creates_dead_letters)

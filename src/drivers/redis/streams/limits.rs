@@ -1,4 +1,7 @@
-//! Stores shared rate limits, each in the key `windlass:limit:<name>` and three others of the same slot.
+//! Stores shared rate limits, each in the key `windlass:limit:<name>` and three others of the same hash slot.
+//!
+//! `limit/reserve.lua` and `limit/pause.lua` do the arithmetic on the server, by its clock, so that all processes
+//! agree. "Slot" also names a reserved time for a call here, as in [`Reservation`].
 
 use std::sync::Arc;
 

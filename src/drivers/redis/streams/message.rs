@@ -1,4 +1,11 @@
-//! Converts between messages and the entries of a stream.
+//! Converts between messages and stream entries.
+//!
+//! An entry from windlass has some of the [`OWN_FIELDS`]. An entry from another program can have any fields, which
+//! become headers, and [`Body`] says where its body is. A *copy* is the new entry for a retry, a dead letter or a
+//! redrive. [`ForeignFields`] lets it keep the producer's fields.
+//!
+//! Entries outlive a release, so the names and meanings of these fields must not change. The Lua scripts read them,
+//! too.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +20,27 @@ use crate::error::Result;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::{Body, DeadLetter, json};
 
+/// The header with the group of a message in a custom dead-letter queue, which several groups can share.
+pub(super) const GROUP_HEADER: &str = "windlass-group";
+
+/// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
+pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+
+/// The field of a copy that lists the names of the producer's fields, as a JSON array.
+const NAMES: &str = "windlass-fields";
+/// Takes the place of [`NAMES`] if the producer has added repeated fields to an entry in the format of windlass.
+const EXTRA_NAMES: &str = "windlass-extra-fields";
+/// The prefix of a field for a value whose name is taken. Its index in the list follows.
+const DISPLACED: &str = "windlass-field-";
+
+/// A script can pass only some thousand fields. Those of a larger entry stay headers.
+const MAX_FIELDS: usize = 1_000;
+
 /// The names and values of the fields of an entry.
 pub(super) type Fields = Vec<(Vec<u8>, Bytes)>;
 
 /// An entry of a stream, with its id.
 pub(super) type Entry = (String, Fields);
-
-/// The header with the group of a message in a chosen dead-letter queue, which several groups can share.
-pub(super) const GROUP_HEADER: &str = "windlass-group";
-
-/// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
-pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const GROUP: &str = "redriven messages go to a separate stream, so that other readers of this stream do not \
@@ -56,7 +73,7 @@ fn has_own_format(fields: &Fields, body: &Body) -> bool {
     }
 }
 
-/// Returns the message of an entry. `place` is the place of its body.
+/// Returns the message of an entry. `body_source` says which field has its body.
 pub(super) fn read(entry: &str, fields: Fields, body_source: &Body, queue: &str) -> Message {
     let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u32>().ok();
     let (is_own, mut others) = (has_own_format(&fields, body_source), Vec::new());
@@ -66,7 +83,7 @@ pub(super) fn read(entry: &str, fields: Fields, body_source: &Body, queue: &str)
     for (name, value) in fields {
         match (&name[..], is_own) {
             (b"id", true) => id = Some(text(&value)),
-            // The header is for a later source with another `place`.
+            // The header is for a later source with another `body_source`.
             (b"id", false) if *body_source == Body::Standard => {
                 id = Some(text(&value));
                 others.push((text(&name), value));
@@ -207,27 +224,18 @@ pub(super) fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
     (0..read_array_len(&mut part).ok()?).map(|_| entry(&mut part)).collect()
 }
 
-// JOINED: Keeps the fields that another program has written, so that a copy has them, too.
-// JOINED:
-// JOINED: A retry or a dead letter needs the fields of windlass, whose names the producer may have used as well. Scripts also
-// JOINED: lose the order and the repetitions of fields. So such a copy lists the names in [`NAMES`], and stores a value that has
-// JOINED: lost its place under its index. `id 7 item lamp` becomes `id 1700-0 … item lamp windlass-field-0 7`.
-
-const NAMES: &str = "windlass-fields";
-/// Takes the place of [`NAMES`] if the producer has added repeated fields to an entry in the format of windlass.
-const EXTRA_NAMES: &str = "windlass-extra-fields";
-const DISPLACED: &str = "windlass-field-";
-
-/// A script can pass only some thousand fields. Those of a larger entry stay headers.
-const MAX_FIELDS: usize = 1_000;
-
-/// The metadata of a message with fields of another program.
+/// The fields that another program has written. They are metadata of the message, so that a copy has them, too.
+///
+/// A retry or a dead letter needs the fields of windlass, whose names the producer may have used as well. Scripts also
+/// lose the order and the repetitions of fields. So such a copy lists the names in [`NAMES`], and stores a value that
+/// has lost its name under its index. `id 7 item lamp` becomes `id 1700-0 … item lamp windlass-field-0 7`.
 pub(super) struct ForeignFields {
     pub(super) fields: Fields,
     /// True if these fields are the whole entry. Otherwise, they were added to one in the format of windlass.
     pub(super) is_whole: bool,
 }
 
+/// Returns true for the fields with which a copy records the producer's fields.
 pub(super) fn is_bookkeeping(name: &[u8]) -> bool {
     name == NAMES.as_bytes() || name == EXTRA_NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
 }
@@ -259,6 +267,7 @@ impl ForeignFields {
         is_valid.then_some(Self { fields, is_whole })
     }
 
+    /// Restores the producer's fields from a copy that lists their names.
     fn listed(entry: &Fields) -> Option<Self> {
         let mut values = last_values(entry);
         let is_whole = values.contains_key(NAMES.as_bytes());

@@ -1,6 +1,6 @@
 //! Names the keys of a queue. They have the same hash tag, because a script can use only one slot of a cluster.
 //!
-//! `docs/reference/redis.md` lists the keys.
+//! `docs/reference/redis.md` lists the keys. They hold stored data, so renaming one strands the messages in it.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +20,8 @@ pub(super) struct Stream {
 }
 
 impl Stream {
+    /// Returns the stream of a queue at its usual key. A dead-letter queue gets the hash tag of its origin, as in
+    /// `{orders}.dlq`.
     pub(super) fn of(queue: &str, in_cluster: bool) -> Self {
         let Some(origin) = origin(queue) else { return Self::at(queue, in_cluster) };
         let key = Self::at(origin, in_cluster).prefix + &queue[origin.len()..];
@@ -113,6 +115,7 @@ impl Stream {
         for_group(format!("{}.swept", self.prefix), group)
     }
 
+    /// Returns the key of a group's default dead-letter queue. For a dead-letter queue, that is its own key.
     pub(super) fn dead_letters(&self, group: &str) -> String {
         match self.is_derived || is_dead_letter_queue(&self.key) {
             true => self.key.clone(),

@@ -1,4 +1,7 @@
-//! Adds messages to queues, and never creates a queue.
+//! Builds the commands that add messages to a queue, and passes them to the [`Sender`]. Never creates a queue.
+//!
+//! A plain publish is one `XADD`. In a cluster, it is a script that records the publish in one of the
+//! [`PublishRecords`]. A delayed message waits in a sorted set, until a fetch moves it to the stream.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -24,6 +27,9 @@ use crate::source::json;
 
 /// The limit for the fields of an entry in a stream. No setting raises it.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
+
+/// How long a [`Record`] is reused. Its key must still exist then, and `publish_in_cluster.lua` keeps it for 10 s.
+const RECORD_REUSE: Duration = Duration::from_secs(5);
 
 pub(super) struct Publisher {
     sender: Sender,
@@ -145,22 +151,22 @@ fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
     message::restore(message)
 }
 
-// JOINED: Lends the keys in which a cluster records the publishes in flight, so that a repeated call adds no duplicate.
-
-/// The time for which a key is used again. It must still exist then, and `publish_in_cluster.lua` keeps it for 10 s.
-const RECORD_REUSE: Duration = Duration::from_secs(5);
-
 /// A key that serves one publish at a time.
 pub(super) struct Record {
     pub(super) key: String,
     /// True if no server has this key yet.
     pub(super) is_new: bool,
+    /// The start of the [`Period`] to which the key belongs.
     period: Instant,
 }
 
-/// The keys of confirmed publishes. Their number follows the publishes in flight, and not the rate.
+/// A pool of the keys in which a cluster records the publishes in flight, so that a repeated call adds no duplicate.
+///
+/// The key of a confirmed publish is used again, so their number follows the publishes in flight, and not the
+/// throughput.
 pub(super) struct PublishRecords(Mutex<Period>);
 
+/// The keys that were first used since `start`. All are dropped after [`RECORD_REUSE`].
 struct Period {
     start: Instant,
     /// The free keys, by the key of their stream.

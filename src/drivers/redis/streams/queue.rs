@@ -1,17 +1,17 @@
-//! A queue as one group sees it: runs its scripts, and creates and deletes it.
+//! A queue as one consumer group sees it: builds and runs its script calls, and creates, converts and deletes it.
 //!
-//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception is a
-//! stream that reappears after a loss of data, if a running source had the only group of that queue.
+//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception
+//! is a stream that reappears after a loss of data, if a running source had the only group of that queue.
+//!
+//! `scripts/keyed/state.lua` has the design of keyed queues. The methods that count and read messages are in `browse`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use redis::streams::{StreamInfoGroup, StreamInfoGroupsReply};
 use redis::{Cmd, FromRedisValue, cmd};
 
 use super::names::{DEFAULT_GROUP, Stream};
-use super::receiver::ForecastReply;
 use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{missing, taken};
@@ -21,6 +21,17 @@ use crate::drivers::redis::client::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Body;
 
+const CONVERT: &str = "convert queue";
+
+const CONVERT_SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
+                      by another application; create a new keyed queue, and move the messages to it";
+const CONVERT_BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
+                    or try again with a longer `lease_ms` in the URL";
+
+/// The pause while a conversion waits for the messages in flight.
+const CONVERT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The keys and settings of a queue, with the connection on which to reach it. Holds no state.
 #[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
@@ -37,6 +48,8 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Returns the command that runs a script, with the keys and the arguments of `queue.lua`.
+    ///
+    /// The scripts address these keys by position, and `claimed.lua` expects the owner last.
     pub(super) fn script(&self, script: &str) -> Cmd {
         let Self { stream, group, .. } = self;
         let keys = [
@@ -85,7 +98,7 @@ impl Queue {
             .map_err(|error| self.explain(error))
     }
 
-    /// Adds the queue to an error.
+    /// Adds the queue to an error, and translates the errors `CLAIMED` and `KEYED` that the scripts raise.
     pub(super) fn explain(&self, error: Error) -> Error {
         let Stream { key, prefix, .. } = &self.stream;
         let error = match error.kind() {
@@ -178,6 +191,7 @@ impl Queue {
         }
     }
 
+    /// Deletes the stream and its other keys, but not its dead-letter queue.
     pub(super) async fn delete(&self) -> Result<()> {
         self.check_deletion().await?;
         let groups = match self.groups("delete queue").await {
@@ -199,32 +213,8 @@ impl Queue {
         }
         self.run("delete queue", &unlink).await
     }
-}
 
-// JOINED: Creates and converts keyed queues. `scripts/keyed/state.lua` has the design.
-
-const CONVERT: &str = "convert queue";
-
-const CONVERT_SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
-                      by another application; create a new keyed queue, and move the messages to it";
-const CONVERT_BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
-                    or try again with a longer `lease_ms` in the URL";
-
-/// The pause while a conversion waits for the messages in flight.
-const CONVERT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, the outlook if no
-/// ready message is left, and the results of the acks.
-pub(super) type KeyedFetched = (u32, bool, Bytes, Vec<Bytes>, Option<ForecastReply>, Vec<bool>);
-
-/// Names the further access rules of a keyed queue. A server may not say which command a script was denied.
-pub(super) fn explain_keyed(error: Error) -> Error {
-    let Some(denial) = error.message().filter(|_| is_denial(&error)) else { return error };
-    let text = format!("{denial}; keyed queues also need `+hdel +hget +hset +zrange +zrangebylex`");
-    error.with_message(text)
-}
-
-impl Queue {
+    /// Creates a keyed queue unless the queue exists. Returns its limit for each key, or `None` if it is plain.
     pub(super) async fn create_keyed(&self, max_per_key: u32) -> Result<Option<u32>> {
         self.run("create queue", self.script(&scripts::KEYED_CREATE).arg(max_per_key)).await
     }
@@ -233,6 +223,8 @@ impl Queue {
         self.run("find queue", cmd("GET").arg(self.stream.limit())).await
     }
 
+    /// Makes a queue keyed, changes its limit, or makes it plain.
+    ///
     /// Waits for up to one lease while a keyed queue has messages in flight, because they would be delivered again.
     pub(super) async fn convert(&self, max_per_key: Option<u32>) -> Result<()> {
         let end = after(SystemClock.now(), self.lease + CONVERT_POLL_INTERVAL);
@@ -247,4 +239,11 @@ impl Queue {
         };
         Err(Error::new(kind, CONVERT).with_message(text).with_context("queue", &self.name))
     }
+}
+
+/// Names the further ACL rules of a keyed queue. A server may not say which command a script was denied.
+pub(super) fn explain_keyed(error: Error) -> Error {
+    let Some(denial) = error.message().filter(|_| is_denial(&error)) else { return error };
+    let text = format!("{denial}; keyed queues also need `+hdel +hget +hset +zrange +zrangebylex`");
+    error.with_message(text)
 }

@@ -1,12 +1,15 @@
-//! Fetches the messages of one group, and waits for them.
+//! Fetches the messages of one consumer group, and waits for them.
 //!
-//! Each fetch is a script. A source with its [own connections](super::connections) has two shortcuts:
+//! Each fetch is a script. If it leaves no ready message, it also returns a [`Forecast`], which says what to wait for.
+//! A source with [dedicated connections](super::connections) has two shortcuts:
 //!
-//! - From a near server, a backlog of large entries is read [directly](direct), which takes several round trips.
-//! - On a far one, a fetch waits behind a blocked `XREAD` while the queue has traffic. This long poll saves the round trip
-//!   between noticing an entry and taking it. An idle source does without, because it would run a script each second.
+//! - From a near server, a backlog of large entries is read [directly](read_without_script), which takes several round
+//!   trips.
+//! - On a far one, a fetch waits behind a blocked `XREAD` while the queue has traffic. This long poll saves the round
+//!   trip between noticing an entry and taking it. An idle source does without, because it would run a script each
+//!   second.
 //!
-//! While messages wait for their keys, a fetch also [carries the acks](keyed::handover) that free them.
+//! While messages wait for their keys, a fetch also [carries the acks](AckPiggyback) that free them.
 
 use std::future::pending;
 use std::pin::pin;
@@ -24,7 +27,7 @@ use tokio::sync::{Notify, oneshot};
 use super::connections::{Connections, Dedicated};
 use super::group::Group;
 use super::message::{self, Entry};
-use super::queue::{self, Queue};
+use super::queue::{Queue, explain_keyed};
 use super::shared_listener::SharedReads;
 use super::token::Token;
 use super::{LOG, scripts};
@@ -43,11 +46,41 @@ const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The time for which only scripts read, after a direct read has failed.
 const DIRECT_PAUSE: Duration = Duration::from_secs(60);
 
+/// The time between two fetches while listening fails.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest time for which a fetch waits on the server.
+const LONG_POLL: Duration = Duration::from_secs(1);
+
+/// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
+
+/// The time for which a forecast can stand in for a fetch.
+const FRESHNESS: Duration = Duration::from_millis(2);
+
+/// The size from which an entry is cheaper to read without a script.
+pub(super) const DIRECT_MIN_SIZE: usize = 2_048;
+
+/// The most entries in one reply, as in `read.lua`. `XREADGROUP` has no limit in bytes, and the next ones may be larger.
+const DIRECT_MAX_COUNT: usize = 32;
+
+/// The time for which acks wait for a fetch. None comes if the source has no room for messages, or is stopping.
+const PIGGYBACK_TIMEOUT: Duration = Duration::from_millis(2);
+
 type Deliveries = Vec<(Message, Arc<Token>)>;
 
-/// The reply of `fetch.lua`.
+/// The reply of `fetch.lua`: `is_exclusive`, true if `quick_fetch.lua` is worth trying next, the new entries and the
+/// retries as parts of MessagePack, the forecast if there are none, and the dropped entries.
 type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<ForecastReply>, Option<Dropped>);
 
+/// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, the forecast if no
+/// ready message is left, and the results of the acks.
+pub(super) type KeyedFetched = (u32, bool, Bytes, Vec<Bytes>, Option<ForecastReply>, Vec<bool>);
+
+/// The fetching half of a source.
+///
+/// The engine settles while it fetches or waits, and can start another fetch beside a slow one. So `state` is locked
+/// only briefly, and never across an await.
 pub(super) struct Receiver {
     queue: Queue,
     pub(super) connections: Connections,
@@ -57,6 +90,7 @@ pub(super) struct Receiver {
     state: Mutex<State>,
     /// Ends a long poll.
     interrupt: Notify,
+    /// Logs the warning about an entry without a body.
     missing_body: Once,
 }
 
@@ -167,7 +201,7 @@ impl Receiver {
     /// Waits until the next fetch is due. Cancel safe.
     pub(super) async fn wait(&self) {
         let forecast = self.state().forecast.take();
-        // Without an outlook, the fetch has only created the group.
+        // Without a forecast, the fetch has only created the group.
         let Some(forecast) = forecast else { return SystemClock.sleep(POLL_INTERVAL).await };
         let before = self.state().last_delivered.replace(forecast.last_delivered().to_owned());
         let has_traffic = before.is_some_and(|entry| entry != forecast.last_delivered());
@@ -225,7 +259,7 @@ impl Receiver {
         for lease in acks.iter().flat_map(|acks| &acks.leases) {
             script.arg(&lease[..]);
         }
-        let fetched = match queue.run::<Option<queue::KeyedFetched>>("receive", &script).await {
+        let fetched = match queue.run::<Option<KeyedFetched>>("receive", &script).await {
             Ok(fetched) => fetched,
             Err(error) => {
                 // A refusal comes before the acks, which may still succeed alone.
@@ -234,7 +268,7 @@ impl Receiver {
                 {
                     acks.finish(Err(error.clone()));
                 }
-                return Err(queue::explain_keyed(error));
+                return Err(explain_keyed(error));
             }
         };
         self.group.note_limit(fetched.as_ref().map(|(limit, ..)| *limit));
@@ -362,31 +396,19 @@ fn is_far(queue: &Queue) -> bool {
     queue.connection.round_trip(&queue.stream.key).is_some_and(|time| time >= FAR_ROUND_TRIP)
 }
 
-// JOINED: Waits after an empty fetch, with few commands, until the next fetch may find something.
-// JOINED:
-// JOINED: While its group has messages in flight, a source also fetches when a lease may have expired, or once a second with
-// JOINED: more than 32 of them.
-
-/// The time between two fetches while listening fails.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The longest time for which a fetch waits on the server.
-const LONG_POLL: Duration = Duration::from_secs(1);
-
-/// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
-
-/// The time for which an outlook can stand in for a fetch.
-const FRESHNESS: Duration = Duration::from_millis(2);
-
 /// The name of a group, its number of pending entries, and its last delivered entry.
 type Progress = (Bytes, usize, String);
 
-/// The result of `outlook.lua`.
+/// The reply of `forecast.lua`: `ids`, `scores`, `readers`, `due`, `lease_end` and `consumers` of a [`Forecast`]. The
+/// two times are in milliseconds from now.
 pub(super) type ForecastReply =
     ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
 
-/// The state of a queue at a fetch that has left no ready message.
+/// The state of a queue at a fetch that has left no ready message. With it, the source waits with few commands until
+/// the next fetch may find something.
+///
+/// While its group has messages in flight, a source also fetches when a lease may have expired, or once a second with
+/// more than 32 of them.
 pub(super) struct Forecast {
     /// The last known entries of the stream, the retries and the signal.
     ids: [String; 3],
@@ -401,7 +423,8 @@ pub(super) struct Forecast {
     lease_end: Option<Instant>,
     /// The number of consumers in the group.
     consumers: usize,
-    /// The engine learns of a further one only at a fetch.
+    /// The number of lost connections at the fetch. A further one ends the wait, because the engine learns of it only
+    /// at a fetch.
     lost_connections: u64,
 }
 
@@ -474,7 +497,7 @@ impl Forecast {
         }
     }
 
-    /// Looks for a delayed message whose sender has written no signal.
+    /// Checks for a delayed message whose sender has written no signal.
     async fn has_earlier_delay(&self, queue: &Queue) -> Result<bool> {
         let keys = [queue.stream.delayed(), queue.stream.delayed_for(&queue.group)];
         if self.scores.iter().all(Option::is_none) {
@@ -517,23 +540,16 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-// JOINED: Continues a fetch of large entries with plain `XREADGROUP` commands.
-// JOINED:
-// JOINED: Lua copies and hashes each string that it sees, so a large body costs the server several times as much in a script.
-// JOINED: But a script also ensures that the queue is neither keyed nor claimed when it reads. Here, `WATCH` does that.
-
-/// The size from which an entry is cheaper to read without a script.
-pub(super) const DIRECT_MIN_SIZE: usize = 2_048;
-
-/// The most entries in one reply, as in `read.lua`. `XREADGROUP` has no limit in bytes, and the next ones may be larger.
-const DIRECT_MAX_COUNT: usize = 32;
-
 /// The reply of `XREADGROUP` for one stream: its key, and its entries.
 type GroupRead = Option<((Bytes, Vec<Entry>),)>;
 
-/// Adds entries until the stream has no more, or `room` is used up. `size` is that of the previous entry.
+/// Adds entries until the stream has no more, or `limits` are reached. `size` is that of the previous entry.
 ///
 /// The entries that were added before an error are valid deliveries.
+///
+/// This continues a fetch of large entries with plain `XREADGROUP` commands. Lua copies and hashes each string that it
+/// sees, so a large body costs the server several times as much in a script. But a script also ensures that the queue
+/// is neither keyed nor claimed when it reads. Here, `WATCH` does that.
 pub(super) async fn read_without_script(
     queue: &Queue,
     mut limits: Fetch,
@@ -588,37 +604,33 @@ fn watch_obstacles<'a>(commands: &'a mut Pipeline, queue: &Queue) -> &'a Pipelin
     commands.cmd("WATCH").arg(&keys).ignore().cmd("EXISTS").arg(&keys)
 }
 
-// JOINED: Passes the acks of a keyed queue to the next fetch.
-// JOINED:
-// JOINED: The next message of a key is ready only after the ack of the last one. If one script does both, a busy key needs one
-// JOINED: round trip for each message, instead of an ack, a signal and a fetch.
-
-/// The time for which acks wait for a fetch. None comes if the source has no room for messages, or is stopping.
-const PIGGYBACK_TIMEOUT: Duration = Duration::from_millis(2);
-
 /// Acks that a fetch may send. Dropping them leaves that to their owner.
-pub(crate) struct Acks {
-    pub(crate) leases: Vec<Bytes>,
+struct Acks {
+    leases: Vec<Bytes>,
     results: oneshot::Sender<Result<Vec<bool>>>,
 }
 
 impl Acks {
     /// Reports true for each delivery that had not ended before, or an error if the outcome is unknown.
-    pub(crate) fn finish(self, results: Result<Vec<bool>>) {
+    fn finish(self, results: Result<Vec<bool>>) {
         // The owner may have given up.
         let _ = self.results.send(results);
     }
 }
 
+/// Passes the acks of a keyed queue to the next fetch.
+///
+/// The next message of a key is ready only after the ack of the last one. If one script does both, a busy key needs one
+/// round trip for each message, instead of an ack, a signal and a fetch.
 #[derive(Default)]
-pub(crate) struct AckPiggyback {
+struct AckPiggyback {
     waiting: Mutex<Option<Acks>>,
     offered: Notify,
 }
 
 impl AckPiggyback {
     /// Returns the results of the acks, or `None` if the caller must send them itself.
-    pub(crate) async fn offer(&self, leases: Vec<Bytes>) -> Option<Result<Vec<bool>>> {
+    async fn offer(&self, leases: Vec<Bytes>) -> Option<Result<Vec<bool>>> {
         let (results, mut finished) = oneshot::channel();
         *self.waiting.lock() = Some(Acks { leases, results });
         self.offered.notify_waiters();
@@ -629,12 +641,12 @@ impl AckPiggyback {
         finished.await.ok()
     }
 
-    pub(crate) fn take(&self) -> Option<Acks> {
+    fn take(&self) -> Option<Acks> {
         self.waiting.lock().take()
     }
 
     /// Waits until there are acks to take. Cancel safe.
-    pub(crate) async fn offered(&self) {
+    async fn offered(&self) {
         let offered = self.offered.notified();
         if self.waiting.lock().is_none() {
             offered.await;
@@ -642,12 +654,11 @@ impl AckPiggyback {
     }
 }
 
-// JOINED: Reports the entries that an operator has taken from a group. `dropped.lua` finds them.
-
 /// The number of restored entries, the first skipped entry, a deleted consumer whose entries cannot be found, and the
 /// error that has ended the search.
 pub(super) type Dropped = (u64, Option<String>, Option<String>, Option<String>);
 
+/// Logs the entries that an operator's `XGROUP` command has taken from the group. `dropped.lua` finds them.
 pub(super) fn report_dropped(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
     let (group, name) = (&queue.group, &queue.name);
     if restored > 0 {

@@ -1,4 +1,7 @@
 //! Applies the limits for dead letters to a stream.
+//!
+//! The shared [`Trimmer`] decides when to trim, and `retention.lua` deletes the entries. It keeps those that are in
+//! flight, or that another group has not acked.
 
 use std::sync::{Arc, Once};
 
@@ -9,7 +12,8 @@ use crate::drivers::shared::retention::Retention;
 use crate::drivers::shared::retention::trimmer::{Trim, Trimmed, Trimmer};
 use crate::error::{Escaped, Result};
 
-/// The reply of `retention.lua`.
+/// The reply of `retention.lua`: the numbers deleted as too old and as too many, the start of the next step, the number
+/// of entries in flight before it, and the reason why entries stay (`foreign`, or `group <name>`).
 type Step = (u64, u64, Option<String>, u64, Option<String>);
 
 /// Returns the trimmer for a source of `queue`.

@@ -1,4 +1,7 @@
-//! Joins the Lua scripts from their parts.
+//! Concatenates the Lua scripts from the files in `scripts/`.
+//!
+//! The parts of a script share one scope, so each can use the locals of those before it, and their order matters. The
+//! last part returns the reply. Scripts that include `queue` take the keys and arguments of `Queue::script`.
 
 use std::sync::LazyLock;
 
@@ -51,7 +54,8 @@ scripts! {
     WAKE = "stream" "now" "claimed" "ids" "queue" "signal" "wake";
 }
 
-/// Returns the long scripts that run for each message or batch.
+/// Returns the long scripts that run for each message or batch. They are sent by their digests, if the user may do
+/// that.
 pub(super) fn frequent() -> [&'static str; 9] {
     [
         &ACK,

@@ -1,7 +1,11 @@
-//! Lets several sources wait for new entries in one `XREAD`.
+//! Lets several idle sources wait for new entries in one blocking `XREAD`.
 //!
-//! Without an admin command, only closing its connection ends a blocked read, so adding a source takes a new connection.
-//! A source therefore stays in its read while it handles a single message: the next round starts behind that entry.
+//! A broker has one [`SharedReads`], which assigns each source's [`SharedListener`] to a [`SharedRead`]. That has one
+//! connection, and repeats its `XREAD` for the streams of all its [`Members`]. Each `XREAD` is a *round*.
+//!
+//! Without an admin command, only closing its connection ends a blocked read, so adding a source takes a new
+//! connection. A source therefore stays in its read while it handles a single message: the next round starts behind
+//! that entry.
 //!
 //! No task runs the rounds. Each source that waits polls the current one, so none depends on the progress of another.
 
@@ -31,7 +35,7 @@ const MAX_SOURCES: usize = 25;
 /// times.
 const MIN_ROUND: Duration = Duration::from_millis(100);
 
-/// The reply of `XREAD`: each stream that has news, with the id and the fields of its next entry.
+/// The reply of `XREAD`: each stream that has new entries, with the id and the fields of its next entry.
 type NewEntries = Vec<(String, Vec<(String, Value)>)>;
 
 /// One `XREAD`. Its result is the connection for the next.
@@ -123,6 +127,7 @@ impl Members {
         self.commands.sibling(&self.key, "wait")
     }
 
+    /// Visits each member, and forgets those that were dropped or removed. Locks the list first, and then each member.
     fn for_each(&self, mut visit: impl FnMut(&mut Member)) {
         self.list.lock().retain(|member| {
             let Some(member) = member.upgrade() else { return false };
@@ -194,6 +199,7 @@ enum Status {
 }
 
 impl Member {
+    /// Advances the ids past a round's entries. A member that gets entries twice without a wait in between is removed.
     fn note(&mut self, news: &NewEntries) {
         let mut has_entries = false;
         for (key, id) in self.keys.iter().zip(&mut self.ids) {
@@ -211,6 +217,7 @@ impl Member {
     }
 }
 
+/// Compares two stream ids numerically.
 fn is_after(id: &str, other: &str) -> bool {
     let numbers = |id: &str| {
         let (time, sequence) = id.split_once('-')?;
@@ -219,7 +226,7 @@ fn is_after(id: &str, other: &str) -> bool {
     numbers(id) > numbers(other)
 }
 
-/// The place of a source in a read.
+/// A source's handle on its read. Dropping it leaves the read.
 struct Membership {
     read: Arc<SharedRead>,
     member: Arc<Mutex<Member>>,
@@ -247,7 +254,7 @@ impl Membership {
 
     async fn wait_for_entries(&self) -> Result<()> {
         loop {
-            // In the other order, a round could bring the news and be replaced in between.
+            // In the other order, a round could find the entry and be replaced in between.
             let round = self.read.round();
             if self.take_wakeup() {
                 return Ok(());

@@ -1,4 +1,7 @@
-//! Identifies a delivery, and knows if its source can have ended it.
+//! The handle of one delivery: the receiver creates it, and the driver settles with it.
+//!
+//! If an entry is no longer pending, either an earlier settlement whose reply was lost has ended the delivery, or an
+//! operator has dropped it. The token counts its settlements, so that `settle.lua` can tell these apart.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -10,14 +13,16 @@ use crate::message::Message;
 
 /// One delivery. The next delivery of its message is a new entry, so a late action finds nothing pending.
 pub(super) struct Token {
+    /// The id of the stream entry.
     pub(super) entry: String,
     /// True if the entry is among the retries of the group, and not in the stream of the queue.
     pub(super) is_retry: bool,
     /// Identifies the delivery in a keyed queue, where a message keeps its entry.
     pub(super) lease: Option<Bytes>,
-    /// Replaces the entry if the stream is trimmed.
+    /// The delivered message. A settlement sends it as a copy if the entry has been trimmed.
     pub(super) message: Message,
-    /// The copy that a requeue stores. A renewal cannot, because the entries of a stream never change.
+    /// The message with a later attempt or other headers, which a requeue stores. A renewal cannot, because entries
+    /// never change.
     pub(super) marked: Mutex<Option<Box<Message>>>,
     /// The number of calls that were meant to end the delivery. One without a reply may have done so.
     settlements: AtomicU32,

@@ -1,4 +1,4 @@
--- Tries each command of a consumer without arguments that could change data. Returns the access rule and the error of
+-- Tries each command of a consumer without arguments that could change data. Returns the ACL rule and the error of
 -- each that fails. A script that fails halfway is not undone, so a missing rule must show before the first job moves.
 local found = redis.pcall('EXISTS', unpack(KEYS))
 if found == 0 then return nil end

@@ -27,7 +27,7 @@ local function emit(queue, ...)
   queue.is_trimmed = true
 end
 
--- Wakes an idle worker of BullMQ, which then wakes the next one.
+-- Wakes an idle BullMQ worker, which then wakes the next one.
 local function wake(queue)
   if queue.is_paused or queue.is_awake then return end
   call('ZADD', queue.prefix .. 'marker', 0, '0')
@@ -60,7 +60,7 @@ end
 local function postpone(queue, id, delay)
   local delayed, due = queue.prefix .. 'delayed', now + math.floor(delay)
   local number = math.min(call('ZCOUNT', delayed, due * TICK, (due + 1) * TICK - 1), TICK - 1)
-  -- An idle worker of BullMQ sleeps until the time in this marker.
+  -- An idle BullMQ worker sleeps until the time in this marker.
   call('ZADD', queue.prefix .. 'marker', math.min(due, first_due(delayed) or due), '1')
   call('ZADD', delayed, due * TICK + number, id)
   emit(queue, 'delayed', 'jobId', id, 'delay', due)

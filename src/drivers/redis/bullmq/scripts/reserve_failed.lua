@@ -1,4 +1,4 @@
--- Reserves failed jobs for one source. They stay in the set `failed`, and programs of BullMQ can still change them.
+-- Reserves failed jobs for one source. They stay in the set `failed`, and BullMQ programs can still change them.
 -- `ARGV` has the limit in bytes, the lease, the token and the ids. Returns the jobs, and how many ids it has looked at.
 local bytes, lease, token, jobs = tonumber(ARGV[1]), ARGV[2], ARGV[3], {}
 ignore_memory_limit()

@@ -55,7 +55,7 @@ function actions.requeue(step)
   enqueue(queue, step.id, true, 'active')
 end
 
--- Moves a job from the active list to its next state. Returns false if it was not in that list: a program for Node can
+-- Moves a job from the active list to its next state. Returns false if it was not in that list: a Node.js program can
 -- move a job without its token, as with `moveToDelayed`, and that leaves the lock behind.
 local function move(step, job)
   if call('LREM', active, -1, step.id) == 0 then return false end

@@ -40,7 +40,7 @@ local function settle(action, id, token, attempt, delay)
     return 'done'
   end
   if action == 'redrive' and not exists(KEYS[1]) then return 'missing' end
-  -- With another score or none, a program of BullMQ has retried or removed the job meanwhile.
+  -- With another score or none, a BullMQ program has retried or removed the job meanwhile.
   if call('ZSCORE', failed, id) == score then
     if action == 'remove' then
       purge(id)

@@ -1,5 +1,5 @@
 -- Locks the next jobs. Returns them, and the time at which each scheduled run among them was due, if it is the latest.
--- Without jobs, also returns the milliseconds until time alone may bring one, the event after which to look again, and
+-- Without jobs, also returns the milliseconds until time alone may bring one, the event after which to fetch again, and
 -- 1 for a paused queue.
 local count, bytes, lease, token = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], ARGV[4]
 if is_missing() then return nil end

@@ -1,6 +1,6 @@
 -- Lets urgent jobs overtake plain ones. Such a job has the priority of its message, negated, in the field `priority`.
 --
--- Each worker of BullMQ empties the list of waiting jobs before it looks at the set `prioritized`, so urgent jobs stand
+-- Each BullMQ worker empties the list of waiting jobs before it looks at the set `prioritized`, so urgent jobs stand
 -- at the front of that list, in their order. An insertion there passes all that are more urgent, so the front is short.
 -- The surplus waits in `prioritized`, where its scores are negative. Of two equal jobs, the one in the list is the older.
 local FRONT = 100

@@ -1,4 +1,4 @@
--- Returns the milliseconds since the oldest pending entry was added, and the sign of a consumer: `present`, `silent` or
+-- Returns the milliseconds since the oldest pending entry was added, and the presence of consumers: `present`, `silent` or
 -- `unknown`. A consumer that has messages reads or renews them within its lease. If the group does not exist, also
 -- returns the other groups. Then returns true for a keyed queue, true if the group exists, and the totals.
 local oldest, presence = false, 'silent'

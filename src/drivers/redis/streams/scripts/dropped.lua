@@ -112,7 +112,7 @@ local function attempt(step)
   if not is_done then problem = type(result) == 'table' and result.err or tostring(result) end
 end
 
--- Ends the search, if this fetch has begun one. Returns the fields of `Dropped` in `dropped.rs`, or false.
+-- Ends the search, if this fetch has begun one. Returns the fields of `Dropped` in `receiver.rs`, or false.
 local function report_dropped()
   if memo then
     attempt(write_memo)

@@ -1,5 +1,5 @@
 -- Reads both streams, and starts with the retries if `ARGV[6]` is 1. Returns `is_exclusive`, true if `quick_fetch.lua`
--- is worth trying next, the parts from the stream, the parts from the retries, the outlook if there are no parts, and
+-- is worth trying next, the parts from the stream, the parts from the retries, the forecast if there are no parts, and
 -- the report of `dropped.lua`. Returns nil for a keyed queue.
 if is_keyed then return end
 local second = lanes()[2]

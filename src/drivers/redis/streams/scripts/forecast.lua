@@ -1,4 +1,5 @@
--- Describes the queue after an empty fetch, so that its source can wait. `Outlook` in `idle.rs` has the fields.
+-- Defines `outlook`, which describes the queue after an empty fetch, so that its source can wait. `Forecast` in
+-- `receiver.rs` has the fields.
 local function sooner(a, b) return a and b and math.min(a, b) or a or b end
 
 -- Returns the milliseconds until a sweep may find an ended lease in a stream. False if nothing is pending.

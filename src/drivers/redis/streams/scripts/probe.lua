@@ -1,4 +1,4 @@
--- Tries each command of a consumer, with arguments that do no harm. Returns the access rule and the error of each
+-- Tries each command of a consumer, with arguments that do no harm. Returns the ACL rule and the error of each
 -- that fails. Redis checks the permission before it looks at the arguments.
 local stream, trim_key, retries, delayed, _, _, expiring = unpack(KEYS)
 local group = ARGV[1]

@@ -39,7 +39,7 @@ local function create(key, name)
   if not exists(key) then redis.call('XGROUP', 'CREATE', key, name, 0, 'MKSTREAM') end
 end
 
--- Returns the streams from which the group receives.
+-- Returns the "lanes": the streams from which the group receives, which are the main one and that of its retries.
 local function lanes() return { stream, exists(retries) and retries or nil } end
 
 -- Returns the message of an entry, with `lost` more unsettled deliveries. Returns nil if the entry was deleted.

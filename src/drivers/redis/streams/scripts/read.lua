@@ -1,6 +1,6 @@
 -- Reads up to `ARGV[4]` entries in all, and stops when they have `ARGV[5]` bytes.
 local left, budget = tonumber(ARGV[4]), tonumber(ARGV[5])
--- Entries of the stream with this size or more are left to `direct.rs`. Optional.
+-- Entries of the stream with this size or more are left to `read_without_script` in `receiver.rs`. Optional.
 local direct_size = tonumber(ARGV[8]) or math.huge
 
 local function is_full() return left <= 0 or budget <= 0 end

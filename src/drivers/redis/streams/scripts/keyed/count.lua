@@ -1,4 +1,4 @@
--- Returns the fields of `Counted` in `keyed/browse.rs`, with up to `ARGV[4]` keys, or nil for a plain queue.
+-- Returns the fields of `KeyedCounts` in `browse.rs`, with up to `ARGV[4]` keys, or nil for a plain queue.
 if not limit then return end
 local busiest, found = {}, redis.call('ZRANGE', sizes, 0, ARGV[4] - 1, 'REV', 'WITHSCORES')
 for i = 1, #found, 2 do busiest[#busiest + 1] = { string.sub(found[i], 2), found[i + 1] } end

@@ -1,5 +1,5 @@
 -- Leases up to `ARGV[4]` messages of a keyed queue, until they have `ARGV[5]` bytes. First acks the members of `leases`
--- from `ARGV[8]` on. Returns the fields of `Fetched` in `keyed.rs`, or nil for a plain queue.
+-- from `ARGV[8]` on. Returns the fields of `KeyedFetched` in `receiver.rs`, or nil for a plain queue.
 if not limit then return end
 if group ~= DEFAULT_GROUP then return KEYED end
 check_permissions()
@@ -53,11 +53,11 @@ local function wait_for(key)
   return score and math.max(0, math.ceil((score - micros) / 1000)) or false
 end
 
--- Behind busy keys, the outlook saves the empty fetch that would follow each message.
+-- Behind busy keys, the forecast saves the empty fetch that would follow each message.
 local has_waiting = exists(line)
 local idle = (#entries == 0 or has_waiting and not (has_ready or has_unread)) and outlook(lanes()[2])
 if idle then
-  -- A signal can get lost, so a source looks again each second while another one can free a key.
+  -- A signal can get lost, so a source checks again each second while another one can free a key.
   local due = sooner(wait_for(timers), exists(leases) and math.min(wait_for(leases), 1000))
   if is_closing then due = 100 elseif has_unread or has_ready then due = 0 end
   idle[4] = sooner(idle[4], due)
