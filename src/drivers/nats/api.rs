@@ -1,4 +1,7 @@
-//! The requests of JetStream's API, and the parts of their replies that matter here.
+//! Makes JetStream API requests, and parses the fields of their JSON replies that the driver needs.
+//!
+//! Fields have the names of the JSON API, so renaming one changes what is read. Errors in replies are mapped in
+//! `errors`.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -13,7 +16,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use super::connection::{LIMIT, Session};
+use super::connection::{REPLY_TIMEOUT, Session};
 use super::errors::{Refusal, reserved_key, unready};
 use super::names;
 use super::wire::Frame;
@@ -21,16 +24,16 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The time after which a question is asked again. During an election, no server answers it.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// The time after which an idempotent request is sent again. During a leader election, no server replies to it.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a message is sent again to a stream without a leader.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time for which [`Api::through_election`] waits for a leader. A planned change takes far less.
-const ELECTION_LIMIT: Duration = Duration::from_secs(2);
+/// How long [`Api::retry_during_election`] waits for a leader. A planned leader change takes far less.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The entry in the metadata of a consumer or a stream that names the source of a claim or of a subscription.
+/// The metadata key, on a consumer or a stream, that names the owner of an exclusive queue (a claim or a subscription).
 pub(super) const OWNER: &str = "windlass_owner";
 
 /// The settings of a stream. A limit of 0 or less means no limit.
@@ -61,15 +64,15 @@ pub(super) struct Stream {
     #[serde(skip)]
     original: Map<String, Value>,
     #[serde(skip)]
-    pub(super) content: Content,
+    pub(super) content: StreamState,
     #[serde(skip)]
     pub(super) is_in_cluster: bool,
 }
 
-/// The messages that a stream has.
+/// The `state` in a stream's info: the messages that it holds now.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Content {
+pub(super) struct StreamState {
     pub(super) messages: i64,
     pub(super) bytes: i64,
     pub(super) first_seq: u64,
@@ -77,7 +80,7 @@ pub(super) struct Content {
     /// The number of gaps between the first sequence and the last one.
     pub(super) num_deleted: u64,
     pub(super) consumer_count: usize,
-    /// The time at which the oldest one has arrived, in the format of RFC 3339.
+    /// The arrival time of the oldest message, in RFC 3339 format.
     pub(super) first_ts: String,
 }
 
@@ -102,8 +105,9 @@ impl Stream {
         self.subjects.contains(&names::subject(&self.name))
     }
 
+    /// Returns true for the stream of a claimed queue, which has a single owner. See [`claims`](super::claims).
     pub(super) fn is_claim(&self) -> bool {
-        self.retention == "interest" && self.subjects.contains(&names::claim_mark(&self.name))
+        self.retention == "interest" && self.subjects.contains(&names::claim_subject(&self.name))
     }
 }
 
@@ -112,7 +116,7 @@ struct StreamInfo {
     #[serde(deserialize_with = "with_original")]
     config: Stream,
     #[serde(default)]
-    state: Content,
+    state: StreamState,
     #[serde(default)]
     cluster: Placement,
 }
@@ -136,6 +140,7 @@ impl From<StreamInfo> for Stream {
     }
 }
 
+/// The reply to `CONSUMER.INFO`.
 #[derive(Deserialize)]
 pub(super) struct Consumer {
     pub(super) name: String,
@@ -167,8 +172,14 @@ impl Consumer {
     pub(super) fn owner(&self) -> Option<&str> {
         self.config.metadata.get(OWNER).map(String::as_str)
     }
+
+    /// Returns how long ago `time` was, by the server's clock.
+    pub(super) fn since(&self, time: Option<SystemTime>) -> Option<Duration> {
+        Some(self.ts?.duration_since(time?).unwrap_or_default())
+    }
 }
 
+/// A sequence pair of a consumer.
 #[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct Position {
     /// The number of the delivery. Each redelivery has a new one.
@@ -206,6 +217,7 @@ pub(super) struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
+    /// Returns `ack_wait`.
     pub(super) fn lease(&self) -> Duration {
         Duration::from_nanos(self.ack_wait.try_into().unwrap_or(0))
     }
@@ -243,9 +255,9 @@ fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {
     STANDARD.decode(String::deserialize(json)?).map(Into::into).map_err(serde::de::Error::custom)
 }
 
-/// The reply of a stream to a new message.
+/// The reply with which a stream confirms a publish.
 #[derive(Clone, Copy, Default, Deserialize)]
-pub(super) struct Confirmation {
+pub(super) struct PubAck {
     pub(super) seq: u64,
     /// True if the stream has dropped the message. The sequence is then that of the first one with its id.
     #[serde(default)]
@@ -264,7 +276,7 @@ impl Api<'_> {
         Error::new(kind, self.operation).with_message(text)
     }
 
-    /// Sends a request without a time limit, and reads the JSON of its reply.
+    /// Sends a request without a timeout, and reads the JSON of its reply.
     async fn request<T: DeserializeOwned>(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<T> {
         #[derive(Deserialize)]
         struct Outcome {
@@ -285,12 +297,12 @@ impl Api<'_> {
         }
     }
 
-    /// Repeats a step that stores messages through a planned change of the leader.
-    pub(super) async fn through_election<T, F: Future<Output = Result<T>>>(
+    /// Runs `store`, and repeats it while its request has no responders, as during a planned leader change.
+    pub(super) async fn retry_during_election<T, F: Future<Output = Result<T>>>(
         self,
         store: impl Fn() -> F,
     ) -> Result<T> {
-        let end = after(SystemClock.now(), ELECTION_LIMIT);
+        let end = after(SystemClock.now(), ELECTION_TIMEOUT);
         let may_wait = || self.session.has_peers() && SystemClock.now() < end;
         loop {
             match store().await {
@@ -302,7 +314,7 @@ impl Api<'_> {
         }
     }
 
-    /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
+    /// Publishes a message, and waits without a timeout until a stream has stored it. Returns its sequence.
     pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<u64> {
         Ok(self.confirm(subject, headers, body).await?.ok_or_else(|| reserved_key(self.operation))?.seq)
     }
@@ -311,12 +323,7 @@ impl Api<'_> {
     ///
     /// Returns `None` if a stream with replicas has reserved the `Nats-Msg-Id` for a message that it has not stored. That
     /// message can still fail, so this one is no duplicate yet.
-    pub(super) async fn confirm(
-        self,
-        subject: Bytes,
-        headers: &[u8],
-        body: Bytes,
-    ) -> Result<Option<Confirmation>> {
+    pub(super) async fn confirm(self, subject: Bytes, headers: &[u8], body: Bytes) -> Result<Option<PubAck>> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
         check_size(
             self.operation,
@@ -326,13 +333,13 @@ impl Api<'_> {
         )?;
         match self.request(subject, headers, body).await {
             // The reply of NATS 2.10.
-            Ok(Confirmation { seq: 0, duplicate: true }) => Ok(None),
+            Ok(PubAck { seq: 0, duplicate: true }) => Ok(None),
             Err(error) if Refusal::is(&error, &[Refusal::DUPLICATE_IN_FLIGHT]) => Ok(None),
             reply => reply.map(Some),
         }
     }
 
-    /// Calls an endpoint. Returns `None` for an error with one of the `expected` codes.
+    /// Calls an API endpoint, within [`REPLY_TIMEOUT`]. Returns `None` for an error with one of the `expected` codes.
     async fn call<T: DeserializeOwned>(
         self,
         endpoint: String,
@@ -348,12 +355,13 @@ impl Api<'_> {
         let may_repeat = self.session.has_peers()
             && (is_idempotent || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
         // Earlier requests stay open, because their replies may only be slow.
-        let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
+        let (mut requests, rounds) =
+            (FuturesUnordered::new(), REPLY_TIMEOUT.div_duration_f32(RESEND_INTERVAL) as u32);
         for round in 0..rounds {
             if round == 0 || may_repeat {
                 requests.push(self.request(subject.clone().into(), b"", body.clone()));
             }
-            match self.session.unless_silent(ASK_AGAIN, requests.next()).await.flatten() {
+            match self.session.await_reply(RESEND_INTERVAL, requests.next()).await.flatten() {
                 Some(Err(error)) if Refusal::is(&error, expected) => return Ok(None),
                 Some(reply) => return reply.map(Some).map_err(|error| self.explain(error)),
                 None => {}
@@ -364,6 +372,8 @@ impl Api<'_> {
         Err(self.error(ErrorKind::Timeout, text))
     }
 
+    /// Adds advice to a "no responders" error. If JetStream is unavailable on this server, also moves later calls to
+    /// another.
     fn explain(self, error: Error) -> Error {
         if Refusal::is(&error, &[Refusal::UNAVAILABLE]) {
             self.session.try_another_server();
@@ -465,11 +475,11 @@ impl Api<'_> {
         let create =
             self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS]);
         // If several processes create it at once, a cluster of version 2.10 can reply to only one. The request has the
-        // time limit, and reports an error that lasts.
+        // timeout, and reports an error that lasts.
         let appear = async {
-            SystemClock.sleep(ASK_AGAIN).await;
+            SystemClock.sleep(RESEND_INTERVAL).await;
             while !matches!(self.stream(name).await, Ok(Some(_))) {
-                SystemClock.sleep(ASK_AGAIN).await;
+                SystemClock.sleep(RESEND_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -1,45 +1,43 @@
-//! The methods of a broker.
+//! Implements [`Backend`] and [`Tools`] for NATS, by passing each call to the module for its job.
+//!
+//! Calls that a program can make right after connecting go through [`Startup`], which waits until JetStream is ready.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 
 use super::api::Api;
-use super::connection::{self, Session};
+use super::connection::{self, Servers, Session};
 use super::driver::NatsDriver;
+use super::errors::is_unready;
+use super::exclusive::NatsRegistry;
 use super::names::{Names, check_length, check_topic};
 use super::options::Options;
 use super::pool::Pool;
 use super::publisher::Publisher;
-use super::registry::NatsRegistry;
-use super::servers::Servers;
-use super::startup::Startup;
-use super::{LOG, activity, browse, changes, queues};
+use super::{LOG, browse, queues};
 use crate::broker::backend::{
     Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, Routed, StorageKey,
     Survey, Tools, View, Visitor,
 };
 use crate::broker::{Broker, ListedQueue, Published, QueueStats};
-use crate::clock::{LONGEST_WAIT, SystemClock};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::codec::queue::check_name;
 use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
+use crate::drivers::shared::connecting::endpoint::{Endpoint, STARTUP_LIMIT};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::exclusive::{Owner, Owners};
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
-use crate::error::Result;
+use crate::error::{Chain, Escaped, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
 
-struct Nats {
-    startup: Startup,
-    /// Serves all calls except those of sources.
-    connection: Arc<Reconnecting<Session>>,
-    pool: Arc<Pool>,
-    publisher: Publisher,
-    owners: Arc<Owners<NatsRegistry>>,
-}
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The time between two warnings that JetStream is not ready.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let (dialer, startup) =
@@ -52,6 +50,17 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let owners = Owners::new(NatsRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease);
     let publisher = Publisher::new(Arc::clone(&connection), Arc::clone(&owners), endpoint.publish_timeout);
     Ok(Broker::new(Nats { startup, connection, pool: Pool::new(servers), publisher, owners }))
+}
+
+struct Nats {
+    startup: Startup,
+    /// Serves all calls except those of sources.
+    connection: Arc<Reconnecting<Session>>,
+    /// The connections of the sources.
+    pool: Arc<Pool>,
+    publisher: Publisher,
+    /// Renews the leases of this broker's exclusive queues.
+    owners: Arc<Owners<NatsRegistry>>,
 }
 
 impl Nats {
@@ -67,7 +76,7 @@ impl Backend for Nats {
         BrokerFacts {
             caveats: super::message::caveats,
             // Further messages would only wait for the window.
-            max_unconfirmed: super::publisher::PLACES as usize,
+            max_unconfirmed: super::publisher::WINDOW_SLOTS as usize,
             ..BrokerKind::NATS.facts
         }
     }
@@ -248,7 +257,7 @@ impl Tools for Nats {
         Some(Box::pin(async move {
             let count = || async {
                 let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-                activity::survey(Api { session: &session, operation: "stats" }, &names).await
+                browse::survey(Api { session: &session, operation: "stats" }, &names).await
             };
             self.startup.if_first(count).await
         }))
@@ -262,7 +271,7 @@ impl Tools for Nats {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let (operation, session) = ("change messages", self.connection.get().await?);
-            changes::apply(
+            browse::change_messages(
                 Api { session: &session, operation },
                 &Names::new(operation, queue, options)?,
                 change,
@@ -284,5 +293,55 @@ impl Tools for Nats {
 
     fn dead_letter_queue<'a>(&'a self, View { queue, options }: View<'a>) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move { Names::new("find queue", queue, options).map(|names| names.dead_letters) })
+    }
+}
+
+/// Retries the first calls to a server that accepts connections before its JetStream is ready.
+///
+/// A cluster accepts connections before it has elected its leaders. Checking for that while connecting would need
+/// another permission, so the calls wait instead.
+pub(super) struct Startup {
+    /// The end of `startup_timeout_ms`. `None` stands for no limit.
+    end: Option<Instant>,
+    /// The time of the first call that JetStream has served.
+    served_at: OnceLock<Instant>,
+}
+
+impl Startup {
+    pub(super) fn begin(endpoint: &Endpoint) -> Self {
+        let timeout =
+            Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|timeout| !timeout.is_zero());
+        Self { end: timeout.map(|timeout| after(SystemClock.now(), timeout)), served_at: OnceLock::new() }
+    }
+
+    /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own timeout applies.
+    pub(super) async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
+    }
+
+    /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has its own election.
+    pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        let mut next_warning = SystemClock.now();
+        loop {
+            let error = match call().await {
+                Err(error) if is_unready(&error) && !self.is_over() => error,
+                result => return result.inspect(|_| _ = self.served_at.set(SystemClock.now())),
+            };
+            if next_warning <= SystemClock.now() {
+                next_warning = after(SystemClock.now(), WARNING_INTERVAL);
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "JetStream is not ready; retrying"
+                );
+            }
+            SystemClock.sleep(STARTUP_RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns true once the startup timeout has expired. Without one, retries end [`STARTUP_LIMIT`] after the first
+    /// served call.
+    fn is_over(&self) -> bool {
+        let end = self.end.or_else(|| self.served_at.get().map(|time| after(*time, STARTUP_LIMIT)));
+        end.is_some_and(|end| end <= SystemClock.now())
     }
 }

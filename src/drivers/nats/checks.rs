@@ -1,4 +1,8 @@
-//! Refuses consumers and streams whose settings would lose messages, and warns of those that hold them up.
+//! The rules for stream and consumer settings. Does no I/O.
+//!
+//! Some rules return an error, for settings with which a source would lose messages. The `add_*` functions only warn.
+//! `queues` applies the rules when a source opens, and `driver::checker` repeats them while it runs, because an operator
+//! can edit the settings at any time.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +20,7 @@ pub(super) enum Role {
 }
 
 impl Role {
+    /// Returns the subject under which [`Findings`] reports this queue.
     pub(super) fn subject(self) -> &'static str {
         match self {
             Self::DeadLetters => "dead-letter queue",
@@ -23,8 +28,8 @@ impl Role {
         }
     }
 
-    /// Returns the result of a fault in such a queue.
-    pub(super) fn harm(self) -> &'static str {
+    /// Returns what a fault in such a queue leads to, for a warning.
+    pub(super) fn consequence(self) -> &'static str {
         match self {
             Self::DeadLetters => "dead-lettering will fail",
             Self::Redrives => "a redrive may fail or lose messages",
@@ -33,16 +38,16 @@ impl Role {
 }
 
 /// Returns an error if a source cannot start with this consumer. `is_own` is true for a queue of `create_queue`.
-pub(super) fn consumer(consumer: &Consumer, of: &Stream, is_own: bool) -> Result<()> {
-    let is_volatile = (consumer.config.mem_storage && of.storage != "memory").then_some(
+pub(super) fn consumer(consumer: &Consumer, stream: &Stream, is_own: bool) -> Result<()> {
+    let is_volatile = (consumer.config.mem_storage && stream.storage != "memory").then_some(
         "is stored in memory, so it will lose its position when the server stops; create a consumer without \
          `mem_storage`",
     );
-    if let Some(fault) = risk_of_consumer(&consumer.config).or(is_volatile) {
+    if let Some(fault) = consumer_risk(&consumer.config).or(is_volatile) {
         return Err(unsupported(describe(consumer, fault)));
     }
-    match fault_of_limits(of).filter(|_| is_own) {
-        Some(fault) => Err(unsupported(format!("stream \"{}\" {fault}", of.name))),
+    match limit_fault(stream).filter(|_| is_own) {
+        Some(fault) => Err(unsupported(format!("stream \"{}\" {fault}", stream.name))),
         None => may_fetch(consumer, is_own),
     }
 }
@@ -81,8 +86,9 @@ pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
     first(faults).map_or(Ok(()), |fault| Err(unsupported(describe(consumer, fault))))
 }
 
-/// Returns a fault that only becomes worse if an open source stops.
-fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
+/// Returns a fault that prevents opening, but is only a warning for an open source, because stopping would make it
+/// worse.
+fn consumer_risk(config: &ConsumerConfig) -> Option<&'static str> {
     first([
         (
             config.durable_name.is_empty(),
@@ -102,6 +108,7 @@ fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
     ])
 }
 
+/// Returns the text of the first fault that applies.
 fn first<const N: usize>(faults: [(bool, &str); N]) -> Option<&str> {
     faults.into_iter().find_map(|(applies, text)| applies.then_some(text))
 }
@@ -116,15 +123,16 @@ pub(super) fn filters(config: &ConsumerConfig) -> Vec<&str> {
     filters.map(String::as_str).filter(|filter| !filter.is_empty()).collect()
 }
 
-/// Adds the warnings for a consumer that was `before` when its source opened. `lease` is the setting of the user.
-pub(super) fn warn_of_consumer(
+/// Adds the warnings for a consumer. `before` is its state when the source opened, and `lease` is the user's
+/// `lease_ms`.
+pub(super) fn add_consumer_warnings(
     consumer: &Consumer,
     before: &Consumer,
     lease: Option<Duration>,
     findings: &mut Findings,
 ) {
     let config = &consumer.config;
-    if let Some(risk) = risk_of_consumer(config).filter(|_| consumer.owner().is_none()) {
+    if let Some(risk) = consumer_risk(config).filter(|_| consumer.owner().is_none()) {
         findings.warn("consumer", describe(consumer, risk));
     }
     if lease.is_some_and(|lease| lease != config.lease()) {
@@ -150,7 +158,7 @@ pub(super) fn warn_of_consumer(
     }
 }
 
-/// Returns true if new messages wait for a place under `max_ack_pending`.
+/// Returns true if `max_ack_pending` is reached, and new messages wait because of it.
 pub(super) fn is_full(consumer: &Consumer) -> bool {
     let limit = u64::try_from(consumer.config.max_ack_pending).unwrap_or(0);
     (1..=consumer.num_ack_pending).contains(&limit) && consumer.num_pending > 0
@@ -185,7 +193,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
             "has `persist_mode: async`, and loses confirmed messages when the server crashes; once it is \
              empty, delete queue \"{queue}\" and create it again with `create_queue`"
         )
-    } else if let Some(fault) = fault_of_limits(stream) {
+    } else if let Some(fault) = limit_fault(stream) {
         fault.into()
     } else if size(stream) < size(origin) {
         format!("would reject large messages; raise its `max_msg_size` to {}", size(origin))
@@ -210,7 +218,7 @@ pub(super) fn redrive_queue(stream: &Stream) -> Result<()> {
 }
 
 /// Adds the warnings for the stream that a source reads.
-pub(super) fn warn_of_stream(
+pub(super) fn add_stream_warnings(
     stream: &Stream,
     consumer: &Consumer,
     is_own: bool,
@@ -248,13 +256,13 @@ pub(super) fn warn_of_stream(
     if stream.max_age > 0 {
         warn("age", "deletes old messages even if they have not been handled; remove its `max_age`");
     }
-    if let Some(fault) = fault_of_limits(stream) {
+    if let Some(fault) = limit_fault(stream) {
         warn("limits", fault);
     }
 }
 
 /// Adds the warning for a queue of `create_queue` that only one server of its cluster keeps.
-pub(super) fn warn_of_one_replica(stream: &Stream, findings: &mut Findings) {
+pub(super) fn add_replica_warning(stream: &Stream, findings: &mut Findings) {
     if stream.is_work_queue() && stream.is_in_cluster && stream.num_replicas == 1 {
         let text = format!(
             "stream \"{0}\" has only one replica, so losing one server can lose its messages; run `nats stream \
@@ -286,7 +294,7 @@ fn needs_oldest(consumer: &Consumer, stream: &Stream) -> bool {
 }
 
 /// Adds the warnings for a stream that gets copies of the messages in `origin`.
-pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
+pub(super) fn add_target_warnings(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
     let replicas = format!(
         "has fewer replicas than stream \"{}\", so a server failure is more likely to lose its messages; \
          raise its `num_replicas` to {}",
@@ -310,7 +318,8 @@ pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findi
     }
 }
 
-fn fault_of_limits(stream: &Stream) -> Option<&'static str> {
+/// Returns the fault of a stream that discards old messages, instead of refusing new ones, when it is full.
+fn limit_fault(stream: &Stream) -> Option<&'static str> {
     let makes_room = (stream.max_msgs > 0 || stream.max_bytes > 0) && stream.discard != "new";
     if makes_room && stream.allow_msg_schedules {
         // The server refuses `discard: new` for such a stream.

@@ -1,4 +1,7 @@
-//! Maps the errors of the socket, of the server and of JetStream to kinds.
+//! Maps the errors of the socket, of the NATS server (`-ERR`) and of the JetStream API to an [`Error`] with a kind and
+//! advice.
+//!
+//! An API error stays the source of its `Error`, so callers can test its code with [`Refusal::is`].
 
 use std::io;
 
@@ -7,7 +10,7 @@ use serde::Deserialize;
 use crate::error::{Error, ErrorKind};
 use crate::network::tls;
 
-pub(super) fn of_io(error: io::Error) -> Error {
+pub(super) fn io_error(error: io::Error) -> Error {
     tls::explain(&error).unwrap_or_else(|| Error::new(ErrorKind::Disconnected, "connect").with_source(error))
 }
 
@@ -16,7 +19,7 @@ pub(super) fn socket_closed() -> Error {
 }
 
 /// Returns the error for a text with which the server ends a connection.
-pub(super) fn of_server(text: &str) -> Error {
+pub(super) fn server_error(text: &str) -> Error {
     let lower = text.to_lowercase();
     if lower.starts_with("permissions violation for subscription") {
         let text = "the user lacks the permission to receive replies; allow it to subscribe to `_INBOX.>`, \
@@ -42,6 +45,7 @@ pub(super) fn denied(operation: &'static str, subject: &str) -> Error {
     let tokens: Vec<_> = subject.split('.').collect();
     // The other tokens differ for each message.
     let rule = match tokens[..] {
+        // An ack subject ends with five numbers.
         ["$JS", "ACK", ..] if tokens.len() > 7 => format!("{}.>", tokens[..tokens.len() - 5].join(".")),
         ["windlass", stream, _, ..] => format!("windlass.{stream}.>"),
         _ => subject.to_owned(),
@@ -79,6 +83,13 @@ pub(super) fn reserved_key(operation: &'static str) -> Error {
     )
 }
 
+/// Returns the error for a claim or a subscription whose consumer is gone.
+pub(super) fn lost_exclusive_queue(operation: &'static str, queue: &str) -> Error {
+    let text = "this process has lost the exclusive queue, because the queue's JetStream consumer expired or \
+        was deleted; if the process froze for longer than the lease, raise `lease_ms`";
+    Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
+}
+
 /// Returns true if a call may succeed when all servers have started, and have elected their leaders.
 pub(super) fn is_unready(error: &Error) -> bool {
     error.kind() == ErrorKind::Timeout || Refusal::is(error, &Refusal::UNREADY)
@@ -90,7 +101,7 @@ pub(super) fn lacks_running_server(error: &Error) -> bool {
     Refusal::is(error, &[Refusal::NO_PEERS]) && error.message().is_some_and(names_cause)
 }
 
-/// An error in a reply of JetStream.
+/// The `error` object in a JetStream API reply. The constants are values of its `err_code`.
 #[derive(Debug, Deserialize, thiserror::Error)]
 #[error("{description}")]
 pub(super) struct Refusal {
@@ -110,7 +121,7 @@ impl Refusal {
     pub(super) const NO_CONSUMER: u16 = 10014;
     pub(super) const NO_MESSAGE: u16 = 10037;
     /// Too few servers, too little storage, or a limit of the account. Each number of replicas can have its own limits.
-    pub(super) const NO_ROOM: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
+    pub(super) const NO_CAPACITY: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
     pub(super) const NO_STREAM: u16 = 10059;
     pub(super) const NOT_CLUSTERED: u16 = 10074;
     pub(super) const OTHER_STREAM: u16 = 10060;

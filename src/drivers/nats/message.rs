@@ -1,4 +1,10 @@
-//! Converts messages to the headers of NATS and back.
+//! Converts between a [`Message`] and the headers of a NATS message.
+//!
+//! The body is stored unchanged. A header that every NATS client can read stays a NATS header. All other headers and
+//! the properties go into `windlass-properties`, as JSON. A *copy* is a received message that is stored again, as a
+//! dead letter or by a redrive, a move or an import. It keeps its original stream and subject in headers.
+//!
+//! Stored messages outlive a release, so the names and the encoding of these headers must not change.
 
 use std::borrow::Cow;
 
@@ -22,7 +28,7 @@ const STREAM: &str = "windlass-stream";
 const SUBJECT: &str = "windlass-subject";
 const GROUP: &str = "windlass-group";
 
-/// The header with the sequences of the [parts](super::parts) of a large copy.
+/// The header with the sequences of the [parts](super::multipart) of a large copy.
 pub(super) const PARTS: &str = "windlass-parts";
 
 /// The header with which the server recognizes duplicates.
@@ -34,7 +40,7 @@ const ONCE: &str = "windlass-once";
 /// The header with which no other stream takes the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
-/// The headers that a message from windlass has only because of the way to its stream.
+/// The headers that a message from windlass has only to reach its stream. They are hidden from the handler.
 const TRANSPORT: [&str; 3] = [EXPECTED_STREAM, "Nats-Scheduler", "Nats-Schedule-Next"];
 
 /// The headers of a delayed message: `@at` with its due time, and the subject on which it then arrives.
@@ -47,12 +53,12 @@ const MARKER_REASON: &str = "Nats-Marker-Reason";
 /// The bytes that are percent-encoded in the headers above.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// The room for the headers of a message that has few of its own.
+/// The initial capacity of a header block, which is enough for a message with few headers.
 const USUAL_BLOCK: usize = 256;
 
 /// The metadata of a received message.
 struct Received {
-    /// The block of headers, from which a copy takes unchanged lines.
+    /// The header block, from which a copy takes unchanged lines.
     headers: Bytes,
     group: Option<String>,
 }
@@ -91,7 +97,7 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     let Received { headers, group } = message.metadata()?;
     let mut exported = Headers::from_iter(group.as_deref().map(|group| ("group", group)));
-    let mut lines = Block::new();
+    let mut lines = HeaderBlock::new();
     lines.keep_lines(headers, &mut message.headers().clone());
     let lines = lines.end();
     let is_text =
@@ -110,10 +116,10 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     Some(message.with_metadata(Received { headers: Bytes::copy_from_slice(lines), group }))
 }
 
-/// A block of headers that is being written.
-pub(super) struct Block(Vec<u8>);
+/// A header block that is being written, in wire format. One of the `end` methods finishes it.
+pub(super) struct HeaderBlock(Vec<u8>);
 
-impl Block {
+impl HeaderBlock {
     pub(super) fn new() -> Self {
         let mut block = Vec::with_capacity(USUAL_BLOCK);
         block.extend_from_slice(wire::VERSION);
@@ -221,7 +227,7 @@ fn is_reserved(name: &str) -> bool {
     is_own(name) || name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("Nats-"))
 }
 
-/// Returns true if each client of NATS reads this header unchanged.
+/// Returns true if each NATS client reads this header unchanged.
 fn is_plain(name: &str, value: &str) -> bool {
     !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
@@ -266,15 +272,15 @@ pub(super) fn unscheduled(message: Message) -> Message {
     route.into_iter().fold(message, Message::with_route).with_headers(headers).with_ready_at(due)
 }
 
-/// The place of a stored message.
-pub(super) struct Place<'a> {
+/// Where a message is stored.
+pub(super) struct Location<'a> {
     pub(super) queue: &'a str,
     pub(super) stream: &'a str,
     pub(super) sequence: u64,
 }
 
 /// Converts a stored message. Invalid properties make it a dead letter.
-pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
+pub(super) fn read(frame: Frame, location: &Location<'_>, attempt: u32) -> Message {
     let (mut own, mut has_others) = ([None; 5], false);
     for (name, value) in wire::lines(&frame.headers).filter_map(wire::field) {
         match [ID, STREAM, SUBJECT, GROUP, PROPERTIES].iter().position(|known| known.as_bytes() == name) {
@@ -284,21 +290,23 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     }
     let [id, stream, subject, group, properties] = own;
     // Permissions go by subject, so a publisher to another stream must not name its own.
-    let may_be_copy = frame.subject == names::subject(place.stream);
+    let may_be_copy = frame.subject == names::subject(location.stream);
     let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
     let unescape = |bytes: &[u8]| text(&Cow::from(percent_decode(bytes)));
     let is_from_windlass = id.is_some();
     let message = match id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text)) {
         Some(id) => Message::identified(id, frame.body.clone()),
-        None => Message::at_position(format!("{}-{}", place.stream, place.sequence), frame.body.clone()),
+        None => {
+            Message::at_position(format!("{}-{}", location.stream, location.sequence), frame.body.clone())
+        }
     };
     let route = Route::new(
-        stream.map_or_else(|| place.stream.to_owned(), unescape),
+        stream.map_or_else(|| location.stream.to_owned(), unescape),
         subject.map_or_else(|| text(&frame.subject), unescape),
     );
     let message = message.with_route(route).with_attempt(attempt);
     let mut message =
-        json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
+        json::received(message, properties.map(String::from_utf8_lossy).as_deref(), location.queue);
     if has_others || !is_from_windlass {
         let is_key = |name: &str| name == DEDUPLICATION && frame.header(ONCE).is_some();
         let wanted =

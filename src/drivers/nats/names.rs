@@ -1,4 +1,7 @@
-//! The streams, consumers and subjects that belong to the name of a queue.
+//! Maps the name of a queue or a topic to the names of its streams, consumers and subjects.
+//!
+//! These names are stored on the server, so changing one makes existing queues unreachable. The escaping of stream
+//! names is in `shared::facts::nats`.
 
 use percent_encoding::percent_decode_str;
 
@@ -16,7 +19,7 @@ pub(super) use crate::drivers::shared::facts::nats::{
 const TOPIC: &str = "=topic";
 
 /// The consumer of a claim. It is not the default one, so the sources of an earlier queue with that name get nothing.
-pub(super) const CLAIMANT: &str = "windlass-claim";
+pub(super) const CLAIM_CONSUMER: &str = "windlass-claim";
 
 /// The end of the name of a consumer that is the lease of another.
 const LEASE: &str = "-lease";
@@ -55,11 +58,11 @@ pub(super) fn check_topic(operation: &'static str, name: &str) -> Result<()> {
 }
 
 /// Returns the subject that marks the stream of a claim, so that one request finds all of them.
-pub(super) fn claim_mark(stream: &str) -> String {
+pub(super) fn claim_subject(stream: &str) -> String {
     format!("windlass-claim.{stream}")
 }
 
-/// Returns the consumer that exists as long as the owner of `consumer` is alive.
+/// Returns the name of the lease consumer, which exists as long as the owner of `consumer` is alive.
 pub(super) fn lease(consumer: &str) -> String {
     format!("{consumer}{LEASE}")
 }
@@ -77,7 +80,8 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn of(ownership: &Ownership) -> Self {
         let subscriber = ownership.topic.as_ref().and_then(|_| Self::of_subscriber(&ownership.queue));
-        subscriber.unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: CLAIMANT.into() })
+        subscriber
+            .unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: CLAIM_CONSUMER.into() })
     }
 
     /// Reads the name of a subscriber's queue: its topic, a dot, and 12 hexadecimal digits.
@@ -158,7 +162,7 @@ impl Names {
     }
 }
 
-/// Returns the queue through which a redrive reaches one consumer of an existing stream.
+/// Returns the queue for one consumer's redriven messages. In a shared stream, they would also reach the other readers.
 pub(super) fn redrive_queue(queue: &str, group: &str) -> String {
     format!("{queue}@{group}")
 }

@@ -1,44 +1,57 @@
-//! Publishes messages: now, after a delay, with a key, to a subject, or again after they were dead-lettered.
+//! Publishes messages: now, after a delay, with a deduplication key, to a subject, or again after they were
+//! dead-lettered.
+//!
+//! Each kind builds a [`Target`] and headers, and ends in [`Publisher::send`]. That bounds the unconfirmed messages
+//! with a [`Window`], and waits for the stream's acknowledgement. If a message has no responders, its stream is either
+//! missing or electing a leader. The message then waits in a [`Line`], which keeps the order, while the server is asked
+//! which it is.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
-use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
+use super::api::{Api, ELECTION_PAUSE, PubAck, Stream};
+use super::claims::{self, OWNER_CHECK_TIMEOUT, first_owned_sequence, live_reader};
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, reserved_key, unready};
-use super::message::{self, Block, SCHEDULE, SCHEDULE_TARGET};
-use super::names::{self, Names, redrive_queue};
+use super::exclusive::NatsRegistry;
+use super::message::{self, HeaderBlock, SCHEDULE, SCHEDULE_TARGET};
+use super::names::{self, CLAIM_CONSUMER, Names, redrive_queue};
 use super::queues::is_private;
-use super::recipients::Recipients;
-use super::registry::NatsRegistry;
-use super::subjects::{Subjects, matches};
-use super::{claims, parts};
+use super::{LOG, multipart};
 use crate::broker::{Once, Published};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::codec::queue::missing;
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::exclusive::Owners;
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::line::{Line, Ticket};
 use crate::drivers::shared::publishing::window::Window;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
-const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The number of places for unconfirmed messages, and the bytes that one place stands for.
-pub(super) const PLACES: u32 = 1_024;
-const PLACE_BYTES: usize = 16 * 1024;
+/// The size of the window for unconfirmed messages. A message takes one slot, and another for each `SLOT_BYTES` of its
+/// body.
+pub(super) const WINDOW_SLOTS: u32 = 1_024;
+const SLOT_BYTES: usize = 16 * 1024;
 
-/// The time for which the dead letters of a redrive, or messages with keys, share one question about their stream.
-const REUSE: Duration = Duration::from_secs(1);
+/// How long the messages of a redrive, or of `publish_once`, share one request for their stream's info.
+const STREAM_INFO_TTL: Duration = Duration::from_secs(1);
+
+/// How long a publisher assumes that the owner of a claimed queue is still there.
+const OWNER_CHECK_TTL: Duration = Duration::from_secs(1);
+
+/// The time after which a publisher forgets its check of a claimed queue.
+const ENTRY_TTL: Duration = Duration::from_secs(60);
 
 /// The destination of a message.
 struct Target<'a> {
@@ -51,15 +64,15 @@ struct Target<'a> {
 pub(super) struct Publisher {
     connection: Arc<Reconnecting<Session>>,
     window: Window,
-    limit: Duration,
+    timeout: Duration,
     /// The streams that are known to allow schedules. The server cannot turn them off again.
     scheduling: Mutex<HashSet<String>>,
-    subjects: Subjects,
+    subjects: SubjectCache,
     /// The messages that wait for the leader of their stream.
     line: Line,
     owners: Arc<Owners<NatsRegistry>>,
-    recipients: Recipients,
-    /// The streams of some queues, and the ends of their use. The lock is fair, so the messages keep their order.
+    drop_detector: DropDetector,
+    /// The cached stream of each queue, and its expiry. The lock is fair, so the messages keep their order.
     recent: tokio::sync::Mutex<HashMap<String, (Arc<Stream>, Instant)>>,
 }
 
@@ -67,18 +80,18 @@ impl Publisher {
     pub(super) fn new(
         connection: Arc<Reconnecting<Session>>,
         owners: Arc<Owners<NatsRegistry>>,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Self {
-        let limit = limit.unwrap_or(DEFAULT_LIMIT);
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         Self {
             connection,
-            window: Window::new(PLACES),
-            limit,
+            window: Window::new(WINDOW_SLOTS),
+            timeout,
             scheduling: Mutex::default(),
-            subjects: Subjects::default(),
+            subjects: SubjectCache::default(),
             line: Line::default(),
             owners,
-            recipients: Recipients::default(),
+            drop_detector: DropDetector::default(),
             recent: tokio::sync::Mutex::default(),
         }
     }
@@ -135,10 +148,12 @@ impl Publisher {
         let stream = names::stream(queue);
         let target =
             Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
-        let block = once.map(Once::key).into_iter().fold(Block::for_stream(&stream), Block::with_key);
+        let block =
+            once.map(Once::key).into_iter().fold(HeaderBlock::for_stream(&stream), HeaderBlock::with_key);
         self.store(target, block.with_route_of(message), message, || self.check_window(queue, once)).await
     }
 
+    /// Publishes a delayed message as a JetStream message schedule.
     async fn schedule(
         &self,
         queue: &str,
@@ -151,7 +166,7 @@ impl Publisher {
         let block = once
             .map(Once::key)
             .into_iter()
-            .fold(Block::for_stream(&stream), Block::with_key)
+            .fold(HeaderBlock::for_stream(&stream), HeaderBlock::with_key)
             .with(SCHEDULE, &format!("@at {due}"))
             .with(SCHEDULE_TARGET, &names::subject(&stream));
         // A schedule replaces an earlier one with the same subject.
@@ -184,7 +199,7 @@ impl Publisher {
         };
         let target = Target { stream: &stream, subject: subject.to_owned().into(), unroutable: &unroutable };
         // A header that names the stream would make other streams refuse their copies of the message.
-        self.store(target, Block::new(), message, check).await.map(drop)
+        self.store(target, HeaderBlock::new(), message, check).await.map(drop)
     }
 
     pub(super) async fn broadcast(&self, topic: &str, message: &Message) -> Result<()> {
@@ -192,7 +207,7 @@ impl Publisher {
         let stream = names::topic(topic);
         let target =
             Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
-        match self.store(target, Block::for_stream(&stream), message, no_check).await {
+        match self.store(target, HeaderBlock::for_stream(&stream), message, no_check).await {
             // The topic has never had a subscriber.
             Err(error) if error.kind() == ErrorKind::Unroutable => return Ok(()),
             stored => _ = stored?,
@@ -215,7 +230,7 @@ impl Publisher {
         let (stream, unroutable) = (&*stream, |_| missing("publish", &queue));
         let target = Target { stream, subject: names::subject(stream).into(), unroutable: &unroutable };
         let copy = |session: Arc<Session>| async move {
-            parts::store_copy(api(&session), stream, message, group).await
+            multipart::store_copy(api(&session), stream, message, group).await
         };
         self.send(&target, message, no_check, copy).await
     }
@@ -235,7 +250,7 @@ impl Publisher {
         }
     }
 
-    /// Like [`stream`](Self::stream), but the settings can be as old as [`REUSE`].
+    /// Like [`stream`](Self::stream), but the settings can be as old as [`STREAM_INFO_TTL`].
     async fn recent_stream(&self, queue: &str) -> Result<Arc<Stream>> {
         let mut recent = self.recent.lock().await;
         let now = SystemClock.now();
@@ -244,21 +259,22 @@ impl Publisher {
         }
         recent.retain(|_, (_, end)| now < *end);
         let stream = Arc::new(self.stream(queue).await?);
-        recent.insert(queue.to_owned(), (Arc::clone(&stream), after(SystemClock.now(), REUSE)));
+        recent.insert(queue.to_owned(), (Arc::clone(&stream), after(SystemClock.now(), STREAM_INFO_TTL)));
         Ok(stream)
     }
 
+    /// Publishes a message with the headers that `block` begins. Fails if a claimed queue confirms it and drops it.
     async fn store<C: Future<Output = Result<()>>>(
         &self,
         target: Target<'_>,
-        block: Block,
+        block: HeaderBlock,
         message: &Message,
         check: impl Fn() -> C,
     ) -> Result<Published> {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
         let confirmation = &OnceLock::new();
         let store = |session: Arc<Session>| async move {
-            let end = after(SystemClock.now(), self.limit / 2);
+            let end = after(SystemClock.now(), self.timeout / 2);
             loop {
                 if let Some(stored) =
                     api(&session).confirm(subject.clone(), headers, message.body().clone()).await?
@@ -273,10 +289,10 @@ impl Publisher {
             }
         };
         self.send(&target, message, check, store).await?;
-        let Confirmation { seq: sequence, duplicate } = confirmation.get().copied().unwrap_or_default();
+        let PubAck { seq: sequence, duplicate } = confirmation.get().copied().unwrap_or_default();
         if sequence >= claims::LOWEST_SEQUENCE
             && let Some(session) = self.connection.current()
-            && Box::pin(self.recipients.has_dropped(api(&session), target.stream, sequence)).await
+            && Box::pin(self.drop_detector.has_dropped(api(&session), target.stream, sequence)).await
         {
             self.owners.sweep();
             return Err((target.unroutable)(None));
@@ -284,7 +300,7 @@ impl Publisher {
         Ok(if duplicate { Published::Duplicate } else { Published::New })
     }
 
-    /// Sends a message within the time limit. Sends it again while its stream has no leader.
+    /// Sends a message within the timeout. Sends it again while its stream has no leader.
     ///
     /// `check` runs first, and may ask the server about the stream.
     async fn send<C: Future<Output = Result<()>>, F: Future<Output = Result<()>>>(
@@ -313,7 +329,7 @@ impl Publisher {
         };
         let is_connected = &|| self.connection.current().is_some();
         let route = Route { line: target.stream, is_connected, on_outage: OnOutage::Wait };
-        let sent = self.window.publish(self.limit, weight(message), route, prepare, send).await;
+        let sent = self.window.publish(self.timeout, weight(message), route, prepare, send).await;
         // The message was not in flight when the time ended, so the outcome is known.
         sent.map_err(|error| obstacle.filter(|_| error.kind() == ErrorKind::Unconfirmed).unwrap_or(error))
     }
@@ -328,38 +344,38 @@ impl Publisher {
         store: &impl Fn(Arc<Session>) -> F,
         obstacle: &mut Option<Error>,
     ) -> Result<()> {
-        let (mut asking, mut cause) = (pin!(self.find_obstacle(target).fuse()), no_leader(target.stream));
-        let end = after(SystemClock.now(), self.limit);
-        let mut spot = self.line.join(target.stream, ticket, end);
+        let (mut diagnosis, mut cause) = (pin!(self.find_obstacle(target).fuse()), no_leader(target.stream));
+        let end = after(SystemClock.now(), self.timeout);
+        let mut position = self.line.join(target.stream, ticket, end);
         loop {
             *obstacle = Some(cause.clone());
-            let leads = spot.is_first();
+            let leads = position.is_first();
             let turn = async {
                 if leads {
                     SystemClock.sleep(ELECTION_PAUSE).await;
                 }
-                spot.until_first().await;
+                position.until_first().await;
                 self.connection.get().await
             };
             let session = tokio::select! {
                 biased;
-                found = &mut asking => {
+                found = &mut diagnosis => {
                     cause = found?;
                     continue;
                 }
                 session = turn => session?,
             };
             *obstacle = None;
-            let kept = leads.then_some(spot);
+            let kept = leads.then_some(position);
             match store(session).await {
                 Err(error) if found_no_stream(&error) => {}
                 stored => return stored,
             }
-            spot = kept.unwrap_or_else(|| self.line.join(target.stream, ticket, end));
+            position = kept.unwrap_or_else(|| self.line.join(target.stream, ticket, end));
         }
     }
 
-    /// Returns the reason for which no stream takes a message: as `Ok` if it can pass, and as `Err` if it lasts.
+    /// Returns the reason why no stream takes a message: as `Ok` if it is transient, and as `Err` if it is permanent.
     async fn find_obstacle(&self, target: &Target<'_>) -> Result<Error> {
         let Target { stream, subject, unroutable } = target;
         let Ok(session) = self.connection.get().await else { return Ok(no_leader(stream)) };
@@ -398,6 +414,7 @@ async fn no_check() -> Result<()> {
     Ok(())
 }
 
+/// Returns the error for a queue whose stream is missing, or does not take the queue's subject.
 fn no_queue(found: Option<Stream>) -> Error {
     // A claim is missing until it has its subjects.
     let Some(Stream { name, .. }) = found.filter(|found| !found.is_claim()) else {
@@ -420,8 +437,9 @@ fn api(session: &Session) -> Api<'_> {
     Api { session, operation: "publish" }
 }
 
+/// Returns the number of slots that a message takes in the window.
 fn weight(message: &Message) -> u32 {
-    u32::try_from(message.body().len() / PLACE_BYTES + 1).unwrap_or(PLACES)
+    u32::try_from(message.body().len() / SLOT_BYTES + 1).unwrap_or(WINDOW_SLOTS)
 }
 
 /// Returns true if the subject of a message belongs to no stream, or to another one than expected.
@@ -429,9 +447,133 @@ fn found_no_stream(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || Refusal::is(error, &[Refusal::OTHER_STREAM])
 }
 
+/// The subjects of each stream that `publish_to` has used, to find out whether the stream takes a subject.
+#[derive(Default)]
+pub(super) struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
+
+impl SubjectCache {
+    fn known(&self) -> MutexGuard<'_, HashMap<String, Vec<String>>> {
+        self.0.lock()
+    }
+
+    /// Asks the server before it returns false. Returns true for a user who may not ask.
+    pub(super) async fn takes(&self, api: Api<'_>, stream: &str, subject: &str) -> Result<bool> {
+        let any = |patterns: &Vec<String>| patterns.iter().any(|pattern| matches(pattern, subject));
+        if self.known().get(stream).is_some_and(any) {
+            return Ok(true);
+        }
+        let patterns = match api.stream(stream).await {
+            Ok(Some(found)) => found.subjects,
+            Ok(None) => return Ok(false),
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => vec![">".into()],
+            Err(error) => return Err(error),
+        };
+        let takes = any(&patterns);
+        self.known().insert(stream.into(), patterns);
+        Ok(takes)
+    }
+}
+
+/// Returns true if a subject matches a pattern with the wildcards `*` and `>`.
+pub(super) fn matches(pattern: &str, subject: &str) -> bool {
+    let mut words = subject.split('.');
+    for wanted in pattern.split('.') {
+        match words.next() {
+            Some(_) if wanted == ">" => return true,
+            Some(word) if wanted == "*" || wanted == word => {}
+            _ => return false,
+        }
+    }
+    words.next().is_none()
+}
+
+/// Finds out if a claimed queue has dropped a message that it has confirmed.
+///
+/// The stream of a crashed owner confirms each message, and drops it. A check can still see that afterwards: a new
+/// owner records where its messages begin, and a sweep keeps the stream for [`OWNER_CHECK_TIMEOUT`] after its last
+/// confirmation.
+#[derive(Default)]
+pub(super) struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
+
+#[derive(Default)]
+struct OwnerChecks {
+    /// For each stream, the start of its last check, and the sequences that it has dropped.
+    checks: HashMap<String, (Instant, Range<u64>)>,
+    has_warned: bool,
+}
+
+impl DropDetector {
+    /// Returns true if a stream has dropped the message that it has just confirmed. Returns false if that is unknown.
+    pub(super) async fn has_dropped(&self, api: Api<'_>, stream: &str, sequence: u64) -> bool {
+        let confirmed_at = SystemClock.now();
+        let check = async {
+            // Concurrent publishes share one check.
+            let mut state = self.0.lock().await;
+            let now = SystemClock.now();
+            match state.checks.get(stream) {
+                Some((at, dropped)) if confirmed_at <= *at => return dropped.contains(&sequence),
+                Some((at, dropped)) if now < after(*at, OWNER_CHECK_TTL) && !dropped.contains(&sequence) => {
+                    return false;
+                }
+                _ => state.checks.retain(|_, (at, _)| now < after(*at, ENTRY_TTL)),
+            }
+            // This result stays if the check fails, so that not each message waits for another one.
+            state.checks.insert(stream.to_owned(), (now, 0..0));
+            let found = find_dropped(api, stream).await;
+            let Ok(dropped) = found.inspect_err(|error| state.report(stream, error)) else { return false };
+            state.checks.insert(stream.to_owned(), (now, dropped.clone()));
+            dropped.contains(&sequence)
+        };
+        within(&SystemClock, OWNER_CHECK_TIMEOUT, check).await.unwrap_or(false)
+    }
+}
+
+impl OwnerChecks {
+    fn report(&mut self, stream: &str, error: &Error) {
+        let (warns, error) = (error.is_for_missing_permission() && !self.has_warned, Chain(error));
+        if warns {
+            self.has_warned = true;
+            tracing::warn!(
+                target: LOG,
+                stream,
+                error = %Escaped(&error),
+                "messages published to this exclusive queue may be lost if its consumer crashes, because the \
+                 publisher lacks the permission to check on that consumer; grant the permission that the error \
+                 names"
+            );
+        } else {
+            tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");
+        }
+    }
+}
+
+/// Returns the sequences that reach no owner. Those of a deleted stream are not among them, because its owner can have
+/// handled the messages before it closed.
+async fn find_dropped(api: Api<'_>, stream: &str) -> Result<Range<u64>> {
+    // `first_kept` needs these two in this order.
+    let reader = live_reader(api, stream, CLAIM_CONSUMER).await?;
+    Ok(match api.stream(stream).await? {
+        Some(found) if found.is_claim() => {
+            found.first_seq..reader.map_or(u64::MAX, |reader| first_owned_sequence(&reader, &found))
+        }
+        // The stream of another program needs no owner.
+        _ => 0..0,
+    })
+}
+
 #[test]
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["NATS", &time(DEFAULT_LIMIT), &time(super::queues::DEFAULT_LEASE)]);
+    assert_row(&["NATS", &time(DEFAULT_TIMEOUT), &time(super::queues::DEFAULT_LEASE)]);
+}
+
+#[test]
+fn wildcards_stand_for_one_word_or_for_the_rest() {
+    for pattern in ["a.b.c", "a.*.c", "a.>", ">"] {
+        assert!(matches(pattern, "a.b.c"), "{pattern}");
+    }
+    for pattern in ["a.b", "a.*", "a.b.c.>", "b.>", "a.b.c.d"] {
+        assert!(!matches(pattern, "a.b.c"), "{pattern}");
+    }
 }

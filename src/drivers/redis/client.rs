@@ -1,18 +1,15 @@
-//! The connection to Redis, for the drivers that keep their queues there.
+//! The Redis client that the Streams and BullMQ drivers share, on top of the `redis` crate's multiplexed connection.
+//!
+//! From the bottom up: a [`session`] is one socket, [`servers`] opens sessions to the right server, and a
+//! [`connection`] routes commands to them and reconnects. [`sender`] publishes on a connection, and [`listener`] blocks
+//! on one.
 
-mod argument_limit;
 pub(super) mod connection;
-mod digest;
 pub(super) mod errors;
 pub(super) mod listener;
 pub(super) mod lua;
 pub(super) mod options;
-mod order;
-mod progress;
-mod replicas;
-mod search;
 pub(super) mod sender;
-mod sentinels;
 pub(super) mod servers;
 pub(super) mod session;
 pub(super) mod startup;

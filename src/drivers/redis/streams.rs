@@ -9,27 +9,23 @@
     doc = include_str!("../../../docs/reference/redis.md")
 )]
 
+// A queue is a stream with a consumer group, and the further keys of `names`. Each change of a queue that takes several
+// commands is a Lua script from `scripts`, which `queue` runs. A source is a `driver`, which fetches with a `receiver`.
 mod backend;
 mod browse;
 mod checks;
 mod connections;
-mod direct;
 mod driver;
-mod dropped;
 mod exclusive;
-mod fields;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod group;
-mod idle;
-mod keyed;
 mod limits;
 mod message;
 mod names;
 mod publisher;
 mod queue;
 mod receiver;
-mod records;
 mod retention;
 mod scripts;
 mod shared_listener;
@@ -40,8 +36,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 #[cfg(feature = "json")]
-pub(crate) use self::fields::{export, import};
-use super::client::options::{DEFAULT_LEASE, Forms, Options};
+pub(crate) use self::message::{export, import};
+use super::client::options::{DEFAULT_LEASE, Options, UrlHints};
 use crate::broker::Broker;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
@@ -52,7 +48,7 @@ use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::redis";
 
-const FORMS: Forms = Forms {
+const URL_HINTS: UrlHints = UrlHints {
     plain: "write a URL such as `redis://user:password@host:6379/0`",
     sentinel: "write a URL such as `redis+sentinel://host1:26379,host2:26379/service-name`",
     encrypted: "rediss",
@@ -60,7 +56,7 @@ const FORMS: Forms = Forms {
 };
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    backend::connect(Options::new(endpoint, Trust::FileAndSystem, FORMS)?).await
+    backend::connect(Options::new(endpoint, Trust::FileAndSystem, URL_HINTS)?).await
 }
 
 /// The options of a connection to Redis.
@@ -122,7 +118,9 @@ impl Redis {
             let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) })?;
             endpoint.lease = self.lease.or(endpoint.lease);
             let compression = endpoint.compression;
-            Ok(backend::connect(Options::new(endpoint, trust, FORMS)?).await?.with_compression(compression))
+            Ok(backend::connect(Options::new(endpoint, trust, URL_HINTS)?)
+                .await?
+                .with_compression(compression))
         })
     }
 }

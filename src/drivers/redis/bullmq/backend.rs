@@ -1,17 +1,20 @@
-//! The methods of a broker on BullMQ.
+//! Implements [`Backend`] and [`Tools`] for BullMQ.
+//!
+//! BullMQ has no dead-letter queues. The name `orders.dlq` is a view of the failed jobs of `orders`, so each method
+//! first resolves its name with [`BullBackend::find`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::activity::{self, ClientNames};
+use super::browse::{self, ClientNames};
 use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::{LOG, browse, publisher, scripts};
+use super::{LOG, publisher, scripts};
 use crate::broker::backend::{
     Backend, BrokerFacts, Change, Publish, PublishOnce, RegisterSchedule, Registration, StorageKey, Survey,
     Tools, View, Visitor,
@@ -21,7 +24,7 @@ use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::listener::Listener;
 use crate::drivers::redis::client::options as server;
-use crate::drivers::redis::client::sender::{Addition, Sender};
+use crate::drivers::redis::client::sender::{PublishCommand, Sender};
 use crate::drivers::redis::client::servers::Servers;
 use crate::drivers::redis::client::startup::{Locks, Profile};
 use crate::drivers::shared::connecting::dialer::log_events;
@@ -70,8 +73,10 @@ impl BullBackend {
         }
     }
 
-    /// Reads a name. `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the
-    /// options of [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
+    /// Resolves a name, and refuses the options that BullMQ does not support.
+    ///
+    /// `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the options of
+    /// [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
     async fn find(&self, operation: &'static str, name: &str, options: &SourceOptions) -> Result<Queue> {
         let usual = options.dead_letter_queue.clone().filter(|chosen| *chosen == dead_letter_queue(name));
         let names_itself = usual.as_deref() == Some(name);
@@ -136,8 +141,8 @@ impl Backend for BullBackend {
                 if publisher::is_urgent(&message) { &scripts::PUBLISH_URGENT } else { &scripts::PUBLISH };
             let mut command = queue.script(script);
             publisher::write(&mut command, &message, delay.unwrap_or_default())?;
-            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-            self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+            let publish = PublishCommand { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send(&queue.connection, publish).await.map_err(|error| queue.explain(error))
         })
     }
 
@@ -159,8 +164,8 @@ impl Backend for BullBackend {
             let mut command = queue.script(&scripts::PUBLISH_ONCE);
             publisher::write_once(&mut command, &message, once)?;
             // A repeated call would report the job as a duplicate of itself.
-            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-            self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+            let publish = PublishCommand { key: &queue.meta, command: &command, may_repeat: false };
+            self.sender.send_once(&queue.connection, publish).await.map_err(|error| queue.explain(error))
         })
     }
 
@@ -172,7 +177,7 @@ impl Backend for BullBackend {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             match message.metadata::<Job>() {
-                Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
+                Some(job) if is_dead_letter_queue(name) => failed::skip(job).await,
                 Some(job) => failed::redrive(job, &message).await,
                 None => self.publish(Publish { queue: name, message, delay: None }).await,
             }
@@ -234,12 +239,8 @@ impl Backend for BullBackend {
 impl Tools for BullBackend {
     fn survey<'a>(&'a self, View { queue, options }: View<'a>) -> Option<BoxFuture<'a, Result<Survey>>> {
         Some(Box::pin(async move {
-            activity::survey(
-                &self.find("stats", queue, options).await?,
-                &self.clients,
-                self.profile.in_cluster,
-            )
-            .await
+            browse::survey(&self.find("stats", queue, options).await?, &self.clients, self.profile.in_cluster)
+                .await
         }))
     }
 

@@ -1,11 +1,13 @@
-//! The checks of a source. They run when it opens, and again while it works, because an operator can change their subjects.
+//! Checks that a source can work: its ACL permissions, the queue's job schedulers and pause, and the server's settings.
+//!
+//! Both drivers run this when the source opens, and at each periodic check, because an operator can change all of
+//! these.
 
 use bytes::Bytes;
 use redis::cmd;
 
 use super::queue::{Part, Queue};
-use super::schedule::Calendar;
-use super::schedulers::{OLD_FORMAT, cannot_continue, unsupported};
+use super::schedulers::{CronSchedule, OLD_FORMAT, cannot_continue, unsupported};
 use super::scripts;
 use crate::codec::queue::missing;
 use crate::drivers::redis::client::errors::Reply;
@@ -13,7 +15,7 @@ use crate::drivers::redis::client::startup::RiskWatch;
 use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
-/// The id, the pattern, the time zone, the interval and the number of runs.
+/// An item in the reply of `schedulers.lua`: the id, the pattern, the time zone, the interval and the number of runs.
 type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
 
 /// Runs the checks that apply to this part of the queue. Returns an error if its source cannot work.
@@ -48,8 +50,8 @@ pub(super) async fn check(
             ),
         );
     }
-    let looked = risks.check(operation, &queue.connection, &queue.meta, &mut findings).await;
-    looked.map_err(|error| queue.explain(error))?;
+    let checked = risks.check(operation, &queue.connection, &queue.meta, &mut findings).await;
+    checked.map_err(|error| queue.explain(error))?;
     Ok(findings)
 }
 
@@ -71,7 +73,7 @@ pub(super) async fn is_limited(queue: &Queue, operation: &'static str) -> Result
     Ok(limits.iter().any(Option::is_some))
 }
 
-/// Names the access rules that a source lacks. `failed` is the reply of `probe.lua`.
+/// Names the ACL rules that a source lacks. `failed` is the reply of `probe.lua`.
 fn check_permissions(queue: &Queue, operation: &'static str, failed: &[(String, String)]) -> Result<()> {
     let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());
     let rules: Vec<_> = denied.map(|(rule, _)| rule.as_str()).collect();
@@ -84,7 +86,7 @@ fn check_permissions(queue: &Queue, operation: &'static str, failed: &[(String, 
     Err(queue.explain(error.for_missing_permission()))
 }
 
-/// Returns the first scheduler that only a worker for Node can continue, and the reason.
+/// Returns the first scheduler that only a Node.js worker can continue, and the reason.
 async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result<Option<(String, String)>> {
     let schedulers: Vec<Scheduler> = queue.run(operation, &queue.script(&scripts::SCHEDULERS)).await?;
     Ok(schedulers.into_iter().find_map(|(id, pattern, zone, interval, runs)| {
@@ -92,7 +94,7 @@ async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result
             // Only a scheduler counts its runs.
             _ if runs.is_none() && id.split(':').count() >= 5 => OLD_FORMAT.into(),
             (_, Some(_)) => return None,
-            (Some(pattern), None) => Calendar::read(&pattern, zone.as_deref()).err()?,
+            (Some(pattern), None) => CronSchedule::read(&pattern, zone.as_deref()).err()?,
             (None, None) => OLD_FORMAT.into(),
         };
         Some((id, problem))

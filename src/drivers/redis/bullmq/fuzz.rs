@@ -8,7 +8,7 @@ use redis::{FromRedisValue, Value};
 
 use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
-use super::{options, retries, schedule, unicode};
+use super::{options, retries, schedulers, unicode};
 use crate::drivers::redis::client::connection::Connection;
 use crate::drivers::redis::client::servers::Servers;
 use crate::drivers::shared::connecting::dialer::log_events;
@@ -49,13 +49,13 @@ fn check(input: &[u8]) -> Option<()> {
     let stored = || must("read the job", Stored::from_redis_value(reply(0)));
     let (queue, failure) = (must("create a queue", queue()), Failure::from_redis_value(reply(STORED)).ok()?);
     let (message, job) = stored().into_message(&queue, "token".into());
-    assert_eq!(stored().into_letter(&failure, &queue, "token".into()).0.body(), message.body());
+    assert_eq!(stored().into_dead_letter(&failure, &queue, "token".into()).0.body(), message.body());
     job.0.stack.with(&"failed".into());
     job.0.rule.and_then(|rule| retries::next_delay(rule, message.attempt(), message.id()));
     // A pattern would read the time zones of the system.
     let options = stored().options;
     if options["repeat"]["pattern"].is_null() {
-        drop(schedule::next_run("daily", &options, 1_700_000_000_000, 1_700_000_005_000));
+        drop(schedulers::next_run("daily", &options, 1_700_000_000_000, 1_700_000_005_000));
     }
     for field in fields(input).filter(|field| serde_json::from_slice::<serde_json::Value>(field).is_ok()) {
         assert_eq!(unicode::replace_lone_surrogates(Bytes::copy_from_slice(field)), field);

@@ -1,7 +1,7 @@
 //! Waits after an empty fetch, with few commands, until the next fetch may find something.
 //!
-//! A source listens to the events of its queue. Unlike the marker for workers, reading an event takes it from no other
-//! worker.
+//! A source blocks on the queue's `events` stream. BullMQ's workers pop the `marker` key instead, but popping it would take
+//! the wake-up from one of them, and reading an event does not.
 //!
 //! While jobs are active, a source also fetches when a lock may have expired, or twice a second with more than 32 of them.
 
@@ -14,7 +14,7 @@ use redis::{Value, cmd};
 use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::redis::client::listener::{BLOCK, Listener, SAFETY_INTERVAL};
+use crate::drivers::redis::client::listener::{BLOCK_TIME, FALLBACK_POLL_INTERVAL, Listener};
 use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time between two fetches while listening fails.
@@ -25,22 +25,23 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of a queue at an empty fetch.
 #[derive(Clone, Default)]
-pub(super) struct Outlook {
+pub(super) struct Forecast {
     /// The time until a delay, a lock or a rate limit ends.
     pub(super) time: Option<Duration>,
     /// The id of the latest event. `None` during a rate limit, which no event ends, and if the fetch has found jobs.
     pub(super) event: Option<String>,
     pub(super) is_paused: bool,
-    /// The engine learns of a further one only at a fetch.
+    /// The number of lost connections at the fetch. A further one ends the wait, because the engine learns of it only
+    /// at a fetch.
     pub(super) lost_connections: u64,
 }
 
-impl Outlook {
+impl Forecast {
     /// Waits until a fetch may find a job. Cancel safe.
     pub(super) async fn wait(self, queue: &Queue, listener: &Listener) {
         let Some(event) = self.event.clone() else {
             // No event announces that a rate limit was raised or removed.
-            return SystemClock.sleep(self.time.unwrap_or_default().min(BLOCK)).await;
+            return SystemClock.sleep(self.time.unwrap_or_default().min(BLOCK_TIME)).await;
         };
         let (keys, ids) = ([queue.key("events")], [event]);
         let has_changed = || async {
@@ -53,12 +54,12 @@ impl Outlook {
             }
         };
         tokio::select! {
-            () = SystemClock.sleep(self.time.unwrap_or(SAFETY_INTERVAL)) => {}
+            () = SystemClock.sleep(self.time.unwrap_or(FALLBACK_POLL_INTERVAL)) => {}
             () = listen => {}
         }
     }
 
-    /// Looks for changes without an event: a deleted queue, and jobs that wait, as for a higher global concurrency.
+    /// Checks for changes without an event: a deleted queue, and jobs that wait, as for a higher global concurrency.
     async fn has_changed(&self, queue: &Queue) -> Result<bool> {
         if self.is_paused {
             return Ok(queue

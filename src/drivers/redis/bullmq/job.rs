@@ -1,4 +1,8 @@
-//! A received job, as its handler sees it.
+//! A received job: the public [`Job`] that a handler sees, and the state of its delivery.
+//!
+//! A `Job` is also the token of both drivers. `message` creates it, the handler and the driver record the outcome in
+//! its [`Notes`], and `settlement` stores them. [`failed_reason`] and [`StackTrace`] describe a failure as a Node.js
+//! worker would.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use redis::cmd;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
-use super::failure::Stack;
 use super::queue::Queue;
 use super::{scripts, unicode};
 use crate::clock::backoff::RetryRule;
@@ -25,6 +29,9 @@ use crate::source::Cause;
 /// let message = windlass::Message::new("{}").with_header(windlass::bullmq::NAME, "welcome");
 /// ```
 pub const NAME: &str = Message::JOB_NAME;
+
+/// The number of failures that a job remembers without `stackTraceLimit`. Retries can go on forever.
+const MAX_FAILURES: usize = 100;
 
 /// Returns the [name](NAME) of the job. Empty for a message without one.
 pub fn job_name(message: &Message) -> &str {
@@ -45,10 +52,10 @@ pub fn job_name(message: &Message) -> &str {
 /// }
 /// ```
 #[derive(Clone)]
-pub struct Job(pub(super) Arc<Lease>);
+pub struct Job(pub(super) Arc<Delivery>);
 
 /// One delivery of a job.
-pub(super) struct Lease {
+pub(super) struct Delivery {
     pub(super) queue: Arc<Queue>,
     /// The id, unchanged even if it is not UTF-8.
     pub(super) id: Bytes,
@@ -63,7 +70,7 @@ pub(super) struct Lease {
     pub(super) rule: Option<RetryRule>,
     /// The name of a custom backoff.
     pub(super) strategy: Option<String>,
-    pub(super) stack: Stack,
+    pub(super) stack: StackTrace,
     pub(super) notes: Mutex<Notes>,
 }
 
@@ -78,12 +85,13 @@ pub(super) struct Notes {
     pub(super) dead_letter: Option<(u32, Cause)>,
     /// True if a failed job was republished, so that its ack must do nothing.
     pub(super) is_settled: bool,
-    pub(super) waiting: Option<Waiting>,
+    /// The retry that waits in the consumer. The next renewal or requeue stores it, so that it survives a crash.
+    pub(super) pending_retry: Option<PendingRetry>,
 }
 
 /// A retry that waits in the consumer, while its job stays active.
 #[derive(Clone, Copy)]
-pub(super) struct Waiting {
+pub(super) struct PendingRetry {
     /// The new value of `attemptsMade`.
     pub(super) attempts: u32,
     /// The end of the delay, in milliseconds since the Unix epoch.
@@ -152,6 +160,7 @@ impl Job {
         Box::pin(async move { queue.run(operation, cmd("HGETALL").arg(key)).await })
     }
 
+    /// Runs `report.lua`. `kind` is `progress` or `log`.
     #[inline(never)]
     fn store<'a>(
         &'a self,
@@ -160,10 +169,10 @@ impl Job {
         text: &'a str,
     ) -> Precompiled<'a, Result<()>> {
         Box::pin(async move {
-            let Lease { queue, id, token, .. } = &*self.0;
-            let mut note = queue.script(&scripts::NOTE);
-            note.arg(kind).arg(&id[..]).arg(&**token).arg(text);
-            queue.outcome(operation, &queue.run::<String>(operation, &note).await?)
+            let Delivery { queue, id, token, .. } = &*self.0;
+            let mut script = queue.script(&scripts::REPORT);
+            script.arg(kind).arg(&id[..]).arg(&**token).arg(text);
+            queue.outcome(operation, &queue.run::<String>(operation, &script).await?)
         })
     }
 
@@ -180,4 +189,57 @@ impl fmt::Debug for Job {
 
 fn to_json(operation: &'static str, value: &impl Serialize) -> Result<String> {
     serde_json::to_string(value).map_err(|error| Error::new(ErrorKind::Invalid, operation).with_source(error))
+}
+
+/// Returns the text for `failedReason`: the error of the handler, without the codes that a consumer puts before it.
+pub(super) fn failed_reason(cause: &Cause) -> &str {
+    let Some(detail) = cause.detail() else { return cause.code() };
+    match detail.split_once(": ") {
+        Some((_, error)) if cause.code().starts_with("retry_exhausted:") => error,
+        _ => detail,
+    }
+}
+
+/// The field `stacktrace`, which has a text for each failed attempt.
+pub(super) struct StackTrace {
+    pub(super) stored: Option<Bytes>,
+    pub(super) limit: Option<usize>,
+}
+
+impl StackTrace {
+    /// Returns the field with one more failure.
+    pub(super) fn with(&self, cause: &Cause) -> String {
+        let earlier = self.stored.as_ref().and_then(|stored| unicode::parse(stored).ok());
+        let mut failures: Vec<Value> = earlier.unwrap_or_default();
+        failures.push(cause.to_string().into());
+        failures.drain(..failures.len().saturating_sub(self.limit.unwrap_or(MAX_FAILURES)));
+        Value::Array(failures).to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cause, StackTrace, failed_reason};
+
+    #[test]
+    fn the_reason_is_the_text_of_the_handler() {
+        for (code, detail, expected) in [
+            ("terminal", "card: declined", "card: declined"),
+            ("retry_exhausted:3", "handler_error: card: declined", "card: declined"),
+            ("retry_exhausted:3", "busy", "busy"),
+        ] {
+            assert_eq!(failed_reason(&Cause::new(code).with_detail(detail)), expected);
+        }
+        assert_eq!(failed_reason(&Cause::new("busy")), "busy");
+    }
+
+    #[test]
+    fn the_latest_failures_are_kept() {
+        let stack =
+            |stored: &'static str, limit| StackTrace { stored: Some(stored.into()), limit }.with(&"c".into());
+        assert_eq!(stack(r#"["a","b"]"#, None), r#"["a","b","c"]"#);
+        assert_eq!(stack(r#"["a","b"]"#, Some(2)), r#"["b","c"]"#);
+        assert_eq!(stack(r#"["a"]"#, Some(0)), "[]");
+        assert_eq!(stack("null", None), r#"["c"]"#);
+    }
 }

@@ -1,4 +1,6 @@
-//! Turns the fields of a job into a message.
+//! Converts the fields of a job's hash to a [`Message`] and its [`Job`].
+//!
+//! The fields arrive by position, so the order here must match `read.lua`. The opposite conversion is in `publisher`.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -9,8 +11,7 @@ use parking_lot::Mutex;
 use redis::{FromRedisValue, ParsingError};
 use serde_json::Value;
 
-use super::failure::Stack;
-use super::job::{Job, Lease, NAME};
+use super::job::{Delivery, Job, NAME, StackTrace};
 use super::queue::Queue;
 use super::retries::{custom_strategy, number, rule};
 use super::unicode;
@@ -31,13 +32,16 @@ pub(super) struct Stored {
     attempts_made: u32,
     /// The number of times that a worker took the job before.
     starts: u32,
+    /// The number of times that the job's lock has expired.
     stalls: u32,
+    /// The id of the job scheduler that has added the job.
     pub(super) scheduler: Field,
-    /// The reason for which the job must fail without a call of its handler.
-    doom: Field,
+    /// BullMQ's `defa`: the reason why the job must fail without a call of its handler, such as a failed child.
+    deferred_failure: Field,
     stack: Field,
     message_id: Field,
     properties: Field,
+    /// True if the body was not JSON, so that `data` is `{"$bytes": <Base64>}`.
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
     pub(super) added_at: Option<u64>,
@@ -84,7 +88,7 @@ impl FromRedisValue for Stored {
             starts: parse(&starts).unwrap_or(0),
             stalls: parse(&stalls).unwrap_or(0),
             scheduler: next(),
-            doom: next(),
+            deferred_failure: next(),
             stack: next(),
             message_id: next(),
             properties: next(),
@@ -112,6 +116,7 @@ impl Failure {
 }
 
 impl Stored {
+    /// Returns false if the job was deleted, and only its id is left.
     pub(super) fn exists(&self) -> bool {
         self.name.is_some() || self.data.is_some()
     }
@@ -123,21 +128,21 @@ impl Stored {
     /// Returns the job as a message of its queue. `token` is the value of its lock.
     pub(super) fn into_message(self, queue: &Arc<Queue>, token: Arc<str>) -> (Message, Job) {
         let job = self.job(queue, token);
-        let message = self.bare().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
+        let message = self.base_message().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
         let message = message.with_returns(self.starts.saturating_sub(self.attempts_made));
         let delay = self.options["delay"].as_u64().unwrap_or(0);
         let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);
         let message = self.retry_at.into_iter().fold(message, Message::with_retry_at);
-        let mut message = self.complete(message, &job).with_retry_rule(job.0.rule);
-        if let Some(reason) = &self.doom {
-            message = doom(&message, Cause::new("failed").with_detail(text(reason)), queue);
+        let mut message = self.with_job(message, &job).with_retry_rule(job.0.rule);
+        if let Some(reason) = &self.deferred_failure {
+            message = mark_dead_letter(&message, Cause::new("failed").with_detail(text(reason)), queue);
         }
         (message, job)
     }
 
     /// Returns a failed job as a dead letter.
-    pub(super) fn into_letter(
+    pub(super) fn into_dead_letter(
         self,
         failure: &Failure,
         queue: &Arc<Queue>,
@@ -158,13 +163,14 @@ impl Stored {
         };
         let (job, properties) = (self.job(queue, token), self.properties.as_deref().map(text));
         // The record replaces the one for invalid properties.
-        let message = self.complete(json::received(self.bare(), properties.as_deref(), &queue.name), &job);
+        let message =
+            self.with_job(json::received(self.base_message(), properties.as_deref(), &queue.name), &job);
         (letter.write_to(&message).with_attempt(failure.attempt), job)
     }
 
     fn job(&self, queue: &Arc<Queue>, token: Arc<str>) -> Job {
         let limit = number(&self.options["stackTraceLimit"]).map(|limit| limit as usize);
-        Job(Arc::new(Lease {
+        Job(Arc::new(Delivery {
             queue: Arc::clone(queue),
             id: self.id.clone(),
             text_id: text(&self.id),
@@ -173,14 +179,14 @@ impl Stored {
             options: self.options_text.clone(),
             rule: rule(&self.options),
             strategy: custom_strategy(&self.options["backoff"]).map(str::to_owned),
-            stack: Stack { stored: self.stack.clone(), limit },
+            stack: StackTrace { stored: self.stack.clone(), limit },
             notes: Mutex::default(),
         }))
     }
 
     /// Returns a message with only the id and the body.
-    fn bare(&self) -> Message {
-        // A program for Node can have replaced the data.
+    fn base_message(&self) -> Message {
+        // A Node.js program can have replaced the data.
         let unwrapped = self.is_base64.then(|| json::read_value(parse_json(&self.data)));
         let body = match unwrapped {
             Some(HeaderValue::Bytes(bytes)) => bytes,
@@ -193,7 +199,8 @@ impl Stored {
         }
     }
 
-    fn complete(&self, message: Message, job: &Job) -> Message {
+    /// Adds the job's name and metadata, and the content type if BullMQ has published it.
+    fn with_job(&self, message: Message, job: &Job) -> Message {
         // The producer knows that its data is JSON, and a codec may ask for the type.
         let message =
             if self.message_id.is_none() { message.with_content_type("application/json") } else { message };
@@ -202,7 +209,7 @@ impl Stored {
 }
 
 /// Marks a message, so that the engine dead-letters it at once.
-fn doom(message: &Message, cause: Cause, queue: &Queue) -> Message {
+fn mark_dead_letter(message: &Message, cause: Cause, queue: &Queue) -> Message {
     let letter =
         DeadLetter { cause, attempts: message.attempt(), queue: queue.name.clone(), at: SystemClock.wall() };
     DeadLetter::mark_pending(letter.write_to(message))

@@ -1,4 +1,7 @@
-//! Turns a message into a job.
+//! Converts a message to the arguments with which the publish scripts create a job.
+//!
+//! The job's `data` is the body, and its options come from [`JobOptions`], or from the original job if the message is a
+//! copy. The message's id and properties go into `windlass:` fields of the job's hash. `message` reads them back.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ use crate::message::{HeaderValue, Message};
 use crate::source::json;
 
 /// The highest number that BullMQ accepts as a priority.
-const LAST_PRIORITY: u32 = (1 << 21) - 1;
+const MAX_PRIORITY: u32 = (1 << 21) - 1;
 
 /// The options that would make a copy a duplicate, put it out of order, or tie it to a flow or a scheduler.
 const NOT_INHERITED: [&str; 15] = [
@@ -56,7 +59,7 @@ fn inherited(message: &Message) -> Option<Map<String, Value>> {
         Some(Imported(options)) => options.clone(),
         None => unicode::parse(message.metadata::<Job>()?.0.options.as_ref()?).ok()?,
     };
-    let is_priority = |value: &Value| value.as_u64().is_some_and(|number| number <= LAST_PRIORITY.into());
+    let is_priority = |value: &Value| value.as_u64().is_some_and(|number| number <= MAX_PRIORITY.into());
     options.retain(|name, value| {
         !NOT_INHERITED.contains(&&**name) && (name != "priority" || is_priority(value))
     });
@@ -129,9 +132,9 @@ impl JobOptions {
     }
 
     fn to_json(&self, delay: Duration) -> Result<Value> {
-        if self.priority > LAST_PRIORITY {
+        if self.priority > MAX_PRIORITY {
             return Err(invalid(format!(
-                "priority {} is too large; use at most {LAST_PRIORITY}",
+                "priority {} is too large; use at most {MAX_PRIORITY}",
                 self.priority
             )));
         }
@@ -192,6 +195,8 @@ pub(super) fn is_urgent(message: &Message) -> bool {
     message.priority_in_queue() > 0
 }
 
+/// Adds the name, the data and the options, and then further fields with their values, as `add` in `queue.lua` takes
+/// them.
 fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()> {
     let mut headers = message.headers().clone();
     let name = match headers.remove(NAME) {

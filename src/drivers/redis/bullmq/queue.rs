@@ -1,8 +1,13 @@
-//! The keys of one queue, and the operations that need no source.
+//! A BullMQ queue: names its keys, runs its scripts, and creates, counts and deletes it.
+//!
+//! All keys start with `<prefix>:<name>:`. A script gets the `meta` key, and derives the others from it, as `base.lua`
+//! describes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use redis::{Cmd, FromRedisValue, cmd};
 
@@ -10,8 +15,8 @@ use super::scripts;
 use crate::broker::QueueStats;
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::drivers::redis::client::connection::Connection;
-use crate::drivers::redis::client::errors::{Reply, is_denial, is_worth_repeating, may_pass};
-use crate::drivers::redis::client::listener::SAFETY_INTERVAL;
+use crate::drivers::redis::client::errors::{Reply, is_denial, is_worth_repeating, may_be_transient};
+use crate::drivers::redis::client::listener::FALLBACK_POLL_INTERVAL;
 use crate::engine::SourceFacts;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::{Capabilities, Destination};
@@ -19,7 +24,9 @@ use crate::source::{Capabilities, Destination};
 /// The jobs of a queue that a name stands for.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Part {
+    /// The queue itself, such as `orders`.
     All,
+    /// Its failed jobs, such as `orders.dlq`.
     Failed,
 }
 
@@ -74,7 +81,11 @@ impl Queue {
     }
 
     /// Runs a script that returns nil if the queue does not exist.
-    pub(super) async fn ask<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
+    pub(super) async fn run_or_missing<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        command: &Cmd,
+    ) -> Result<T> {
         self.run::<Option<T>>(operation, command).await?.ok_or_else(|| missing(operation, &self.name))
     }
 
@@ -91,11 +102,11 @@ impl Queue {
             ),
             _ => error,
         };
-        let is_transient = may_pass(&error);
+        let is_transient = may_be_transient(&error);
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 
-    /// Reads the reply of a script for one delivery.
+    /// Converts the result that a script returns for one job: `done`, `stale`, `missing`, or the text of a Redis error.
     pub(super) fn outcome(&self, operation: &'static str, reply: &str) -> Result<()> {
         match reply {
             "done" => Ok(()),
@@ -105,7 +116,7 @@ impl Queue {
         }
     }
 
-    /// Returns the place of a job that has failed for good.
+    /// Returns the place of a job that has failed permanently.
     pub(super) fn dead_letter_destination(&self) -> Destination {
         match self.removes_failed_jobs {
             true => Destination::Discarded,
@@ -117,14 +128,14 @@ impl Queue {
     pub(super) fn facts(&self) -> SourceFacts {
         SourceFacts {
             is_worth_repeating,
-            poll_interval: SAFETY_INTERVAL,
+            poll_interval: FALLBACK_POLL_INTERVAL,
             needs_checks: true,
             lost_connections: self.connection.lost_connections(),
             ..SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.lease)))
         }
     }
 
-    /// Creates the queue if it is missing, with the default of BullMQ for the number of events.
+    /// Creates the queue if it is missing, with BullMQ's default for the number of events.
     pub(super) async fn create(&self) -> Result<()> {
         self.run("create queue", cmd("HSETNX").arg(&self.meta).arg("opts.maxLenEvents").arg(10_000)).await
     }
@@ -135,7 +146,8 @@ impl Queue {
     }
 
     pub(super) async fn count(&self) -> Result<QueueStats> {
-        let (ready, delayed, active, failed) = self.ask("stats", &self.script(&scripts::COUNT)).await?;
+        let (ready, delayed, active, failed) =
+            self.run_or_missing("stats", &self.script(&scripts::COUNT)).await?;
         Ok(match self.part {
             Part::All => QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) },
             Part::Failed => QueueStats { ready: failed, ..QueueStats::default() },
@@ -148,7 +160,11 @@ impl Queue {
         operation: &'static str,
         score: Option<String>,
     ) -> Result<(Vec<Bytes>, Option<String>)> {
-        self.ask(operation, self.script(&scripts::FAILED_PAGE).arg(score.as_deref().unwrap_or("-inf"))).await
+        self.run_or_missing(
+            operation,
+            self.script(&scripts::FAILED_PAGE).arg(score.as_deref().unwrap_or("-inf")),
+        )
+        .await
     }
 
     /// Returns true if the queue exists, and the user may know that.
@@ -157,5 +173,10 @@ impl Queue {
             Err(error) if is_denial(&error) => Ok(false),
             exists => exists,
         }
+    }
+
+    /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
+    pub(super) fn worker_name(&self) -> String {
+        format!("{}:{}", self.prefix, STANDARD.encode(&self.name))
     }
 }

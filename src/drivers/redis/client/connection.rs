@@ -1,7 +1,9 @@
-//! Sends each command to the server that has its key, and connects again after a loss.
+//! Routes each command to the server that has its key, and reconnects after a loss.
 //!
-//! The cluster client of the crate `redis` repeats a command whose reply was lost, which would duplicate a message. Each
-//! command here has one slot, so following the redirections of the servers is enough.
+//! A [`Connection`] has one [`Link`] at a time to each server that it needs. The `redis` crate's cluster client is not
+//! used, because it repeats a command whose reply was lost, which would duplicate a message. Each command here has one
+//! slot, so following `MOVED` and `ASK` is enough. [`PublishOrder`] keeps pipelined publishes in order during such
+//! redirections.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,38 +12,46 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use redis::cluster_routing::Slot;
-use redis::{Cmd, FromRedisValue};
+use redis::{Cmd, FromRedisValue, cmd};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::Reply;
-use super::order::Turn;
-use super::servers::Servers;
-use super::session::{LIMIT, Request, Session};
+use super::servers::{Servers, address};
+use super::session::{REPLY_TIMEOUT, Request, Session};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::connecting::dialer::Watch;
 use crate::drivers::shared::connecting::reconnect::{self, Reconnecting};
+use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
 /// The limit for the redirections and repetitions of a command, and the pauses between them. They add up to about 3 s.
-const MAX_DETOURS: u32 = 20;
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
+const MAX_REDIRECTS: u32 = 20;
+const REDIRECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
 
 /// The shortest time between two changes of the server while a cluster is down.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A session whose events are reported.
+const LIST_QUEUES: &str = "list queues";
+
+/// The setting that limits the size of an argument. Above it, the server would close the connection.
+const ARGUMENT_LIMIT: &str = "proto-max-bulk-len";
+
+/// A [`Session`] that reports its connect and its loss, and notices a failover.
+///
+/// Once `watch` has ended, the link is no longer usable, and the next command opens another.
 pub(crate) struct Link {
     pub(crate) session: Session,
     pub(crate) watch: Watch,
-    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of `silence`.
+    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of a timeout.
     pub(super) replaced: CancellationToken,
     /// Cancelled when any link to this server of a cluster has timed out.
-    silence: CancellationToken,
+    timeout_token: CancellationToken,
     servers: Arc<Servers>,
-    /// The shortest time in which a command was answered.
+    /// The shortest time in which a command got its reply.
     round_trip: Mutex<Option<Duration>>,
     _monitor: AbortOnDropHandle<()>,
 }
@@ -51,8 +61,8 @@ impl Link {
         let session = servers.connect(host).await?;
         let watch = servers.dialer.connected(purpose, &session.host);
         let (ended, host, reporter) = (session.ended.clone(), session.host.clone(), watch.clone());
-        let silence = servers.silence(&host);
-        let replaced = silence.child_token();
+        let timeout_token = servers.timeout_token(&host);
+        let replaced = timeout_token.child_token();
         let (replacement, all) = (replaced.clone(), Arc::clone(&servers));
         let monitor = tokio::spawn(async move {
             if ended.run_until_cancelled(Box::pin(all.failover(&host))).await.is_none() {
@@ -65,7 +75,7 @@ impl Link {
             session,
             watch,
             replaced,
-            silence,
+            timeout_token,
             servers,
             round_trip: Mutex::default(),
             _monitor: AbortOnDropHandle::new(monitor),
@@ -73,21 +83,39 @@ impl Link {
     }
 
     /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
-    /// wait for their own time limits, one after the other, long after a replica has taken over.
-    fn leave_silent_server(&self) {
-        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.silence.is_cancelled() {
+    /// wait for their own timeouts, one after the other, long after a replica has taken over.
+    fn abandon_server(&self) {
+        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.timeout_token.is_cancelled() {
             self.servers.pass_over(&self.session.host);
-            self.silence.cancel();
+            self.timeout_token.cancel();
         }
     }
 
     pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let sent_at = SystemClock.now();
-        let reply = self.session.send(request).await.inspect_err(|error| self.note(error, request.limit))?;
+        let reply = self
+            .session
+            .send(request)
+            .await
+            .inspect_err(|error| self.close_if_broken(error, request.timeout))?;
         let took = SystemClock.now() - sent_at;
         let mut round_trip = self.round_trip.lock();
         *round_trip = Some(round_trip.map_or(took, |shortest| shortest.min(took)));
         Ok(reply)
+    }
+
+    /// Asks the server for its [`ARGUMENT_LIMIT`], and remembers it in [`Servers::argument_limit`].
+    pub(super) async fn read_argument_limit(&self, operation: &'static str) -> Result<usize> {
+        let command = cmd("CONFIG").arg("GET").arg(ARGUMENT_LIMIT).take();
+        let limit = match self.send::<redis::Value>(Request::new(operation, &command)).await {
+            Ok(reply) => parse_argument_limit(reply),
+            // The user lacks the permission, or the host has removed the command.
+            Err(error) if Reply::of(&error).is_some() => None,
+            Err(error) => return Err(error),
+        };
+        let limit = limit.unwrap_or(usize::MAX);
+        self.servers.argument_limit.store(limit, Ordering::Relaxed);
+        Ok(limit)
     }
 
     fn has_run_a_command(&self) -> bool {
@@ -101,16 +129,19 @@ impl Link {
         operation: &'static str,
         commands: &redis::Pipeline,
     ) -> Result<T> {
-        self.session.send_all(operation, commands).await.inspect_err(|error| self.note(error, LIMIT))
+        self.session
+            .send_all(operation, commands)
+            .await
+            .inspect_err(|error| self.close_if_broken(error, REPLY_TIMEOUT))
     }
 
-    /// Gives up the link if an error shows that it no longer works. `limit` is the timeout of the failed command.
-    fn note(&self, error: &Error, limit: Duration) {
-        // A shorter limit is the choice of a publisher, and says little about the server.
-        if error.kind() == ErrorKind::Timeout && limit >= LIMIT {
-            self.leave_silent_server();
+    /// Gives up the link if an error shows that it no longer works. `timeout` is that of the failed command.
+    fn close_if_broken(&self, error: &Error, timeout: Duration) {
+        // A shorter timeout is the choice of a publisher, and says little about the server.
+        if error.kind() == ErrorKind::Timeout && timeout >= REPLY_TIMEOUT {
+            self.abandon_server();
         }
-        // A token can expire.
+        // `Unauthorized` is among them because an auth token can expire.
         if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) {
             self.watch.lose(error.clone());
         }
@@ -123,7 +154,7 @@ fn closed() -> Error {
 
 impl reconnect::Link for Link {
     fn is_usable(&self) -> bool {
-        !self.watch.has_ended() && self.session.is_open() && !self.silence.is_cancelled()
+        !self.watch.has_ended() && self.session.is_open() && !self.timeout_token.is_cancelled()
     }
 }
 
@@ -132,7 +163,7 @@ impl Drop for Link {
         // The link can be replaced before its monitor has seen the end.
         if self.session.ended.is_cancelled() {
             self.watch.lose(closed());
-        } else if self.silence.is_cancelled() {
+        } else if self.timeout_token.is_cancelled() {
             self.watch.lose(closed().with_message(
                 "another connection to the same server timed out, so windlass closed this one too",
             ));
@@ -142,6 +173,7 @@ impl Drop for Link {
     }
 }
 
+/// The link to one server, which reconnects when it is needed.
 type Node = Arc<Reconnecting<Link>>;
 
 /// The servers of a cluster to which commands were redirected.
@@ -189,7 +221,7 @@ impl Connection {
         self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current())
     }
 
-    /// Returns the round trip to the server of a key, once that has answered on its present connection.
+    /// Returns the round trip to the server of a key, once that has replied on its present connection.
     #[cfg(feature = "redis")]
     pub(crate) fn round_trip(&self, key: &str) -> Option<Duration> {
         let link = self.routed_link(key).or_else(|| self.first.current())?;
@@ -221,8 +253,8 @@ impl Connection {
     /// Asks about a key. A restarted server accepts connections while it loads its data, and a cluster redirects to a dead
     /// primary until its failover. Publishes that found this out by themselves could not be repeated in their order.
     async fn probe(&self, key: &str) -> Result<()> {
-        let is_unready = |reply: &Reply| reply.is_occupied() || reply.has(&["CLUSTERDOWN"]);
-        match self.run::<redis::Value>("connect", key, redis::cmd("EXISTS").arg(key)).await {
+        let is_unready = |reply: &Reply| reply.is_busy() || reply.has(&["CLUSTERDOWN"]);
+        match self.run::<redis::Value>("connect", key, cmd("EXISTS").arg(key)).await {
             // The user may lack the permission.
             Err(error)
                 if error.kind() == ErrorKind::Refused && !Reply::of(&error).is_some_and(is_unready) => {}
@@ -246,16 +278,22 @@ impl Connection {
 
     /// Refuses an argument of `size` bytes if the server of `key` reports a lower limit.
     pub(crate) async fn check_argument(&self, operation: &'static str, key: &str, size: usize) -> Result<()> {
-        let limit = &self.servers.argument_limit;
-        if limit.allows(size) {
+        if size <= self.servers.argument_limit.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Box::pin(async { limit.check(operation, &*self.link(key).await?, size).await }).await
+        // An operator may have raised the limit since it was read.
+        let limit = Box::pin(async { self.link(key).await?.read_argument_limit(operation).await }).await?;
+        check_size(
+            operation,
+            size,
+            limit,
+            "send a smaller message, or raise the server's `proto-max-bulk-len`",
+        )
     }
 
-    /// Returns an error unless a server answers. A missing permission is an answer.
+    /// Returns an error unless a server replies. A denied permission counts as a reply.
     pub(crate) async fn ping(&self) -> Result<()> {
-        match self.run::<()>("check health", "", &redis::cmd("PING")).await {
+        match self.run::<()>("check health", "", &cmd("PING")).await {
             Err(error) if super::errors::is_denial(&error) => Ok(()),
             answer => answer,
         }
@@ -277,6 +315,8 @@ impl Connection {
     }
 
     /// Like [`send`](Self::send), and also returns the link on which the command has run.
+    ///
+    /// With a `turn`, each attempt first waits for the previous publish to the same key.
     pub(super) async fn follow<T: FromRedisValue>(
         &self,
         mut link: Arc<Link>,
@@ -285,7 +325,7 @@ impl Connection {
         turn: Option<&Turn<'_>>,
     ) -> Result<(T, Arc<Link>)> {
         let mut request = Request { digest: self.digest(request.command), ..request };
-        for detour in 0..MAX_DETOURS {
+        for redirects in 0..MAX_REDIRECTS {
             if let Some(turn) = turn {
                 turn.wait(&link).await;
             }
@@ -310,8 +350,8 @@ impl Connection {
                 }
                 _ => return Err(error),
             }
-            if detour > 0 {
-                SystemClock.sleep(PAUSES.delay(detour, 0)).await;
+            if redirects > 0 {
+                SystemClock.sleep(REDIRECT_BACKOFF.delay(redirects, 0)).await;
             }
         }
         Ok((link.send(request).await?, link))
@@ -327,6 +367,8 @@ impl Connection {
         is_due
     }
 
+    /// Returns the node at `host`. After `MOVED`, it also becomes the route for the slot of `key`. `only_once` is true
+    /// for `ASK`.
     fn redirect(&self, host: Address, key: &str, only_once: bool) -> Node {
         let target = self.node_at(host);
         if !only_once {
@@ -348,6 +390,22 @@ impl Connection {
             node.close();
         }
     }
+
+    /// Returns the keys of one type that match a pattern. Leaves out those that are not UTF-8.
+    pub(crate) async fn search(&self, kind: &str, pattern: &str, in_cluster: bool) -> Result<Vec<String>> {
+        let first = self.first.get().await?;
+        if !in_cluster {
+            return scan_keys(&first.session, kind, pattern).await;
+        }
+        let nodes: String =
+            first.session.send(Request::new(LIST_QUEUES, cmd("CLUSTER").arg("NODES"))).await?;
+        self.servers.learn(&nodes, &first.session.host);
+        let mut keys = Vec::new();
+        for host in primaries(&nodes).filter_map(|host| address(host, &first.session.host)) {
+            keys.extend(scan_keys(&self.node_at(host).get().await?.session, kind, pattern).await?);
+        }
+        Ok(keys)
+    }
 }
 
 fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) -> Node {
@@ -355,9 +413,82 @@ fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) ->
     Arc::new(Reconnecting::new(&servers.dialer, move || Link::open(Arc::clone(&all), host.clone(), purpose)))
 }
 
-/// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
-pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
-    let (name, port) = text.rsplit_once(':')?;
-    let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
-    Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
+async fn scan_keys(session: &Session, kind: &str, pattern: &str) -> Result<Vec<String>> {
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let mut scan = cmd("SCAN");
+        scan.arg(cursor).arg(&["MATCH", pattern, "COUNT", "2000", "TYPE", kind]);
+        let page: Vec<Vec<u8>>;
+        (cursor, page) = session.send(Request::new(LIST_QUEUES, &scan)).await?;
+        keys.extend(page.into_iter().filter_map(|key| String::from_utf8(key).ok()));
+        if cursor == "0" {
+            return Ok(keys);
+        }
+    }
+}
+
+/// Returns the addresses in a reply to `CLUSTER NODES` that have slots. The slots follow the first eight fields of a line.
+fn primaries(nodes: &str) -> impl Iterator<Item = &str> {
+    let lines = nodes.lines().filter(|line| line.split_whitespace().count() > 8);
+    lines.filter_map(|line| line.split([' ', '@']).nth(1))
+}
+
+/// Returns `None` for the reply of a server or a proxy that has no such setting.
+fn parse_argument_limit(reply: redis::Value) -> Option<usize> {
+    let settings: HashMap<String, usize> = redis::from_redis_value(reply).ok()?;
+    settings.get(ARGUMENT_LIMIT).copied().filter(|limit| *limit > 0)
+}
+
+/// The address in memory of the link on which a publish was sent last. The channel closes when the publish ends.
+type Position = watch::Receiver<Option<usize>>;
+
+/// Keeps the order of pipelined publishes while a cluster redirects them. Holds the latest unfinished publish for each
+/// key.
+///
+/// A server runs the commands of one socket in order. So a publish is sent on a link only when the one before it has
+/// ended, or was sent on the same link.
+#[derive(Default)]
+pub(super) struct PublishOrder(Mutex<HashMap<String, Position>>);
+
+impl PublishOrder {
+    fn latest(&self) -> MutexGuard<'_, HashMap<String, Position>> {
+        self.0.lock()
+    }
+
+    /// Puts a publish behind the others for this key.
+    pub(super) fn join<'a>(&'a self, key: &'a str) -> Turn<'a> {
+        let (own, position) = watch::channel(None);
+        Turn { order: self, key, own, previous: self.latest().insert(key.to_owned(), position) }
+    }
+}
+
+/// The position of one publish in a [`PublishOrder`]. Dropping it lets the next publish use any link.
+pub(super) struct Turn<'a> {
+    order: &'a PublishOrder,
+    key: &'a str,
+    own: watch::Sender<Option<usize>>,
+    previous: Option<Position>,
+}
+
+impl Turn<'_> {
+    /// Waits until the publish may be sent on this link. The caller must then send it at once.
+    ///
+    /// The timeout of the publish bounds this wait. A shorter one would give up the order without an error.
+    pub(super) async fn wait(&self, link: &Arc<Link>) {
+        let position = Some(Arc::as_ptr(link).addr());
+        if let Some(mut previous) = self.previous.clone() {
+            // An error means that the previous publish has ended.
+            let _ = previous.wait_for(|other| *other == position).await;
+        }
+        self.own.send_replace(position);
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut latest = self.order.latest();
+        if latest.get(self.key).is_some_and(|position| position.same_channel(&self.own.subscribe())) {
+            latest.remove(self.key);
+        }
+    }
 }

@@ -1,4 +1,6 @@
-//! Waits for new entries of streams, on a separate connection.
+//! Waits for new stream entries with a blocking `XREAD`, on a separate connection.
+//!
+//! `XREAD` consumes nothing, so an idle source uses it only to learn when to fetch again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,21 +12,21 @@ use redis::{FromRedisValue, Value, cmd};
 
 use super::connection::Connection;
 use super::lua::milliseconds;
-use super::session::{LIMIT, Request};
+use super::session::{REPLY_TIMEOUT, Request};
 use crate::error::Result;
 
 /// The time for which one read blocks. A check follows each one, so this is also the time between two checks.
-pub(crate) const BLOCK: Duration = Duration::from_secs(5);
+pub(crate) const BLOCK_TIME: Duration = Duration::from_secs(5);
 
 /// The time between two fetches of a source that listens and notices nothing.
-pub(crate) const SAFETY_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// An `XREAD`. Its result is true if it has found an entry.
 type Read = Shared<BoxFuture<'static, Result<bool>>>;
 
 /// Listens to the same streams in each call.
 ///
-/// The server stays blocked when a caller gives up, and answers nothing else on this connection. So the next call
+/// The server stays blocked when a caller gives up, and replies to nothing else on this connection. So the next call
 /// continues that read. Its ids are older, so it misses no entry.
 pub(crate) struct Listener {
     connection: Arc<Connection>,
@@ -44,7 +46,7 @@ impl Listener {
         ids: &[String],
         has_changed: impl Fn() -> F,
     ) -> Result<()> {
-        while !self.read(keys, ids, BLOCK).await? && !has_changed().await? {}
+        while !self.read(keys, ids, BLOCK_TIME).await? && !has_changed().await? {}
         Ok(())
     }
 
@@ -89,7 +91,7 @@ pub(crate) async fn read_blocking<T: FromRedisValue>(
 ) -> Result<Option<T>> {
     let mut command = cmd("XREAD");
     command.arg("COUNT").arg(1).arg("BLOCK").arg(milliseconds(block)).arg("STREAMS").arg(keys).arg(ids);
-    let request = Request { limit: block + LIMIT, ..Request::new("wait", &command) };
+    let request = Request { timeout: block + REPLY_TIMEOUT, ..Request::new("wait", &command) };
     let key = keys.first().map_or("", String::as_str);
     let link = connection.link(key).await?;
     // An old primary would keep the read blocked while entries arrive at the new one.

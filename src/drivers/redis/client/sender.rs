@@ -1,4 +1,8 @@
-//! Sends the commands that add messages, and decides when their outcome is unknown.
+//! Sends the commands that publish messages, for both drivers.
+//!
+//! A [`Window`] bounds the unconfirmed messages. A publish is confirmed once the server has replied, and the required
+//! replicas have the message. If the reply is lost, the outcome is unknown, so the command is repeated only if that
+//! cannot add a duplicate.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -6,20 +10,19 @@ use std::time::Duration;
 
 use redis::{Arg, Cmd};
 
-use super::connection::{Connection, Link};
+use super::connection::{Connection, Link, PublishOrder};
 use super::errors::Reply;
-use super::order::Order;
-use super::session::{LIMIT, Request};
+use super::session::{REPLY_TIMEOUT, Request};
 use crate::broker::Published;
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::window::Window;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The number of places for unconfirmed messages, and the bytes that one place stands for. A full window has 2 MiB, so
-/// it passes a slow network within the time limit.
-const WINDOW: u32 = 4_096;
-const PLACE_BYTES: usize = 512;
+/// The number of slots for unconfirmed messages, and the bytes that one slot stands for. A full window has 2 MiB, so it
+/// passes a slow network within the timeout.
+const WINDOW_SLOTS: u32 = 4_096;
+const SLOT_BYTES: usize = 512;
 
 /// Larger messages may exceed that, up to 8 MiB: the window always has room for this many of this size.
 const LARGE_MESSAGES: usize = 32;
@@ -27,7 +30,7 @@ const LARGE_BYTES: usize = 256 * 1024;
 
 /// A command that adds one message. It returns a text, or nil if the queue does not exist.
 #[derive(Clone, Copy)]
-pub(crate) struct Addition<'a> {
+pub(crate) struct PublishCommand<'a> {
     /// Chooses the server of a cluster.
     pub(crate) key: &'a str,
     pub(crate) command: &'a Cmd,
@@ -35,44 +38,49 @@ pub(crate) struct Addition<'a> {
     pub(crate) may_repeat: bool,
 }
 
-impl Addition<'_> {
+impl PublishCommand<'_> {
     fn argument_sizes(&self) -> impl Iterator<Item = usize> {
         self.command
             .args_iter()
             .map(|argument| if let Arg::Simple(bytes) = argument { bytes.len() } else { 0 })
     }
 
-    /// Returns the number of places that the command takes in the window.
-    fn places(&self, connection: &Connection) -> u32 {
+    /// Returns the number of slots that the command takes in the window.
+    fn slots(&self, connection: &Connection) -> u32 {
+        // With a digest, `EVAL` and the text of the script are not sent.
         let unsent = if connection.digest(self.command).is_some() { 2 } else { 0 };
         let bytes: usize = self.argument_sizes().skip(unsent).sum();
-        let limit = WINDOW as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
-        u32::try_from(bytes.div_ceil(PLACE_BYTES).min(limit)).unwrap_or(WINDOW)
+        let limit = WINDOW_SLOTS as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
+        u32::try_from(bytes.div_ceil(SLOT_BYTES).min(limit)).unwrap_or(WINDOW_SLOTS)
     }
 }
 
 pub(crate) struct Sender {
     window: Window,
-    order: Order,
-    limit: Duration,
+    order: PublishOrder,
+    timeout: Duration,
 }
 
 impl Sender {
-    pub(crate) fn new(limit: Option<Duration>) -> Self {
-        Self { window: Window::new(WINDOW), order: Order::default(), limit: limit.unwrap_or(LIMIT) }
+    pub(crate) fn new(timeout: Option<Duration>) -> Self {
+        Self {
+            window: Window::new(WINDOW_SLOTS),
+            order: PublishOrder::default(),
+            timeout: timeout.unwrap_or(REPLY_TIMEOUT),
+        }
     }
 
-    pub(crate) async fn send(&self, connection: &Connection, addition: Addition<'_>) -> Result<()> {
-        self.send_with(connection, addition, true).await.map(drop)
+    pub(crate) async fn send(&self, connection: &Connection, publish: PublishCommand<'_>) -> Result<()> {
+        self.send_with(connection, publish, true).await.map(drop)
     }
 
     /// Like [`send`](Self::send), for a script that returns `duplicate` if its key is in use.
     pub(crate) async fn send_once(
         &self,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
     ) -> Result<Published> {
-        let reply = self.send_with(connection, addition, true).await?;
+        let reply = self.send_with(connection, publish, true).await?;
         Ok(if reply == "duplicate" { Published::Duplicate } else { Published::New })
     }
 
@@ -80,33 +88,34 @@ impl Sender {
     pub(crate) async fn send_with(
         &self,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
         waits_for_move: bool,
     ) -> Result<String> {
         let request =
-            Request { limit: self.limit, waits_for_move, ..Request::new("publish", addition.command) };
-        let places = addition.places(connection);
+            Request { timeout: self.timeout, waits_for_move, ..Request::new("publish", publish.command) };
+        let slots = publish.slots(connection);
         let mut reply = String::new();
+        // The link that was used, and an error whose outcome is known. The window can replace an error with its own.
         let (used, refusal, kept) = (&OnceLock::new(), &OnceLock::new(), &mut reply);
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
-            let sent = self.send_on(link, connection, addition, request).await;
+            let sent = self.send_on(link, connection, publish, request).await;
             sent.map(|text| *kept = text).inspect_err(|error| {
                 if !is_unanswered(error) {
                     refusal.get_or_init(|| error.clone());
                 }
             })
         };
-        let largest = addition.argument_sizes().max().unwrap_or(0);
+        let largest = publish.argument_sizes().max().unwrap_or(0);
         let prepare = || async {
-            connection.check_argument("publish", addition.key, largest).await?;
-            connection.ready_link(addition.key).await
+            connection.check_argument("publish", publish.key, largest).await?;
+            connection.ready_link(publish.key).await
         };
         // In a cluster, a server that is down must not hold up the keys of the others.
-        let line = if connection.servers.in_cluster.load(Ordering::Relaxed) { addition.key } else { "" };
-        let is_connected = &|| connection.is_ready(addition.key);
+        let line = if connection.servers.in_cluster.load(Ordering::Relaxed) { publish.key } else { "" };
+        let is_connected = &|| connection.is_ready(publish.key);
         let route = Route { line, is_connected, on_outage: OnOutage::Wait };
-        let published = self.window.publish(self.limit, places, route, prepare, send).await;
+        let published = self.window.publish(self.timeout, slots, route, prepare, send).await;
         published.map(|()| reply).map_err(|error| {
             // The refusal of a replica ends the connection, too, but its outcome is known. Slow replicas do not end it.
             if let Some(refusal) = refusal.get() {
@@ -123,13 +132,13 @@ impl Sender {
         &self,
         link: Arc<Link>,
         connection: &Connection,
-        addition: Addition<'_>,
+        publish: PublishCommand<'_>,
         request: Request<'_>,
     ) -> Result<String> {
-        let (Addition { key, may_repeat, .. }, started) = (addition, SystemClock.now());
+        let (PublishCommand { key, may_repeat, .. }, started) = (publish, SystemClock.now());
         let turn = connection.servers.in_cluster.load(Ordering::Relaxed).then(|| self.order.join(key));
         let mut entry = connection.follow::<Option<String>>(link, key, request, turn.as_ref()).await;
-        let left = || LIMIT.saturating_sub(SystemClock.now() - started);
+        let left = || REPLY_TIMEOUT.saturating_sub(SystemClock.now() - started);
         if may_repeat && entry.as_ref().is_err_and(is_unanswered) && !left().is_zero() {
             let again = Box::pin(async {
                 connection.follow(connection.link(key).await?, key, request, turn.as_ref()).await
@@ -142,9 +151,9 @@ impl Sender {
         drop(turn);
         let (entry, link) = entry?;
         let entry = entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
-        // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
-        let limit = (self.limit / 4).min(LIMIT / 2);
-        link.session.replicas.confirm(connection.servers.options.replicas, limit).await.map(|()| entry)
+        // A publish can stand behind two other `WAIT`s. The other commands of the socket have `REPLY_TIMEOUT`.
+        let timeout = (self.timeout / 4).min(REPLY_TIMEOUT / 2);
+        link.session.replicas.confirm(connection.servers.options.replicas, timeout).await.map(|()| entry)
     }
 }
 

@@ -1,40 +1,54 @@
-//! Finds a server that accepts writes, directly or through Sentinels, and logs in.
+//! Finds a server that accepts writes, directly or through Sentinels, and opens a logged-in [`Session`] to it.
+//!
+//! Sentinels are asked with overlapping requests, so that a silent one does not delay the result.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::future::pending;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 use redis::{Value, cmd};
 use tokio_util::sync::CancellationToken;
 
-use super::argument_limit::ArgumentLimit;
-use super::connection::address;
-use super::digest::Digests;
+use super::LOG;
 use super::errors::optional;
-use super::options::Options;
-use super::session::{LIMIT, Session};
-use crate::clock::{SystemClock, within};
-use crate::drivers::shared::connecting::dialer::{Dialer, Log};
-use crate::error::{Error, ErrorKind, Result};
+use super::options::{Options, Sentinel};
+use super::session::{Digests, REPLY_TIMEOUT, Session};
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::shared::connecting::dialer::{Dialer, Log, combine};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::connection::Credentials;
 use crate::network::tls::Encryption;
 use crate::network::url::Address;
 
-/// The servers of one broker.
+/// The time between two requests to a Sentinel.
+const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time after which the next Sentinel is asked, too. The earlier ones can still reply.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// What all connections of one broker share: its options, and what they have learned about its servers.
 pub(crate) struct Servers {
     pub(crate) options: Options,
     pub(crate) dialer: Arc<Dialer>,
     /// Set by the first connection.
     pub(super) digests: OnceLock<Digests>,
     pub(super) in_cluster: AtomicBool,
-    pub(super) argument_limit: ArgumentLimit,
+    /// The `proto-max-bulk-len` that a server has reported last, or `usize::MAX` if it does not reveal it.
+    ///
+    /// It is read in advance, because asking before each large message would let later messages overtake it.
+    pub(super) argument_limit: AtomicUsize,
     /// The hosts of the URL, and the other known servers of a cluster.
     hosts: Mutex<Vec<Address>>,
     /// The host names that the servers of a cluster announce, by their addresses.
     names: Mutex<HashMap<String, String>>,
-    /// The tokens of [`silence`](Self::silence), by the addresses of their servers.
-    silences: Mutex<HashMap<String, CancellationToken>>,
+    /// The tokens of [`timeout_token`](Self::silence), by the addresses of their servers.
+    timeout_tokens: Mutex<HashMap<String, CancellationToken>>,
     /// The index of the Sentinel to ask first.
     pub(super) first_sentinel: AtomicUsize,
 }
@@ -51,13 +65,13 @@ impl Servers {
         Arc::new(Self {
             hosts: Mutex::new(options.hosts.clone()),
             names: Mutex::default(),
-            silences: Mutex::default(),
+            timeout_tokens: Mutex::default(),
             first_sentinel: AtomicUsize::new(0),
             options,
             dialer,
             digests: OnceLock::new(),
             in_cluster: AtomicBool::new(false),
-            argument_limit: ArgumentLimit::unknown(),
+            argument_limit: AtomicUsize::new(usize::MAX),
         })
     }
 
@@ -94,11 +108,11 @@ impl Servers {
         self.dialer.pass_over(&self.hosts(), host);
     }
 
-    /// Returns the token that the links to a server share, until one of them finds it silent.
-    pub(super) fn silence(&self, host: &Address) -> CancellationToken {
-        let mut silences = self.silences.lock();
-        silences.retain(|_, token| !token.is_cancelled());
-        silences.entry(host.to_string()).or_default().clone()
+    /// Returns the token that all links to a server share. A link that times out cancels it, which ends the others.
+    pub(super) fn timeout_token(&self, host: &Address) -> CancellationToken {
+        let mut timeout_tokens = self.timeout_tokens.lock();
+        timeout_tokens.retain(|_, token| !token.is_cancelled());
+        timeout_tokens.entry(host.to_string()).or_default().clone()
     }
 
     pub(super) async fn access(&self) -> Result<Access> {
@@ -111,7 +125,7 @@ impl Servers {
     pub(crate) async fn connect(&self, host: Option<Address>) -> Result<Session> {
         let access = self.access().await?;
         if let Some(host) = host {
-            let opened = within(&SystemClock, LIMIT, self.open(host.clone(), &access)).await;
+            let opened = within(&SystemClock, REPLY_TIMEOUT, self.open(host.clone(), &access)).await;
             let opened = opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect")));
             return opened.map_err(|error| error.with_context("host", host.to_string()));
         }
@@ -119,15 +133,16 @@ impl Servers {
             return self.race_sentinels(|host| self.reach(host, &access)).await;
         }
         let hosts = self.hosts().clone();
-        Ok(self.dialer.any(&hosts, LIMIT, |host| self.reach(host, &access)).await?.0)
+        Ok(self.dialer.any(&hosts, REPLY_TIMEOUT, |host| self.reach(host, &access)).await?.0)
     }
 
+    /// Opens a session through one host of the URL: to that server itself, or to the primary that this Sentinel names.
     async fn reach(&self, host: Address, access: &Access) -> Result<Session> {
         let Some(sentinel) = &self.options.sentinel else {
             let session = self.open(host, access).await?;
             return if self.options.hosts.len() > 1 { refuse_replica(session).await } else { Ok(session) };
         };
-        let (_, primary) = sentinel.consult(host, access).await?;
+        let (_, primary) = sentinel.query(host, access).await?;
         let opened = async { refuse_replica(self.open(primary.clone(), access).await?).await };
         opened.await.map_err(|error| {
             let details = error.message().map(|text| format!(": {text}")).unwrap_or_default();
@@ -144,7 +159,7 @@ impl Servers {
         let (named, plain) = (Address { name, port: host.port }, host.clone());
         let (first, second) = if encryption.is_some() { (named, plain) } else { (plain, named) };
         let mut session =
-            match within(&SystemClock, LIMIT / 2, Box::pin(Session::open(first, encryption))).await {
+            match within(&SystemClock, REPLY_TIMEOUT / 2, Box::pin(Session::open(first, encryption))).await {
                 Some(Ok(session)) => session,
                 Some(Err(error)) => Session::open(second, encryption).await.map_err(|_| error)?,
                 None => Session::open(second, encryption).await?,
@@ -162,12 +177,115 @@ impl Servers {
         }
         Ok(session)
     }
+
+    /// Starts `attempt` with one Sentinel after the other, and returns the first success.
+    pub(super) async fn race_sentinels<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl Fn(Address) -> F,
+    ) -> Result<T> {
+        let (hosts, first) = (&self.options.hosts, self.first_sentinel.load(Ordering::Relaxed));
+        let start = |index: usize| {
+            let attempt = Box::pin(attempt(hosts[index].clone()));
+            async move { (index, within(&SystemClock, REPLY_TIMEOUT, attempt).await) }
+        };
+        let (mut running, mut started, mut errors) = (FuturesUnordered::new(), 0, Vec::new());
+        while errors.len() < hosts.len() {
+            if started < hosts.len() {
+                running.push(start((first + started) % hosts.len()));
+                started += 1;
+            }
+            let Some(Some((index, result))) = within(&SystemClock, HEAD_START, running.next()).await else {
+                continue;
+            };
+            match result.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect"))) {
+                Ok(found) => {
+                    self.first_sentinel.store(index, Ordering::Relaxed);
+                    return Ok(found);
+                }
+                Err(error) => errors.push((&hosts[index], error)),
+            }
+        }
+        Err(combine(&errors))
+    }
+
+    /// Returns when a Sentinel names another primary. The old one can accept writes for several seconds, and loses them.
+    pub(crate) async fn failover(&self, primary: &Address) {
+        let Some(sentinel) = &self.options.sentinel else { return pending().await };
+        while let Err(error) = self.watch_primary(sentinel, primary).await {
+            tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "cannot ask a Sentinel; trying again");
+            SystemClock.sleep(2 * SENTINEL_INTERVAL).await;
+        }
+    }
+
+    /// Polls the Sentinels, and returns when one names another primary.
+    async fn watch_primary(&self, sentinel: &Sentinel, primary: &Address) -> Result<()> {
+        let access = self.access().await?;
+        let query_any = || self.race_sentinels(|host| sentinel.query(host, &access));
+        let mut asked_at = SystemClock.now();
+        let (mut session, mut named) = query_any().await?;
+        while named == *primary {
+            // A Sentinel that is always slow must not cause new connections for each request.
+            let hedge_delay = HEAD_START + (SystemClock.now() - asked_at);
+            SystemClock.sleep(SENTINEL_INTERVAL).await;
+            asked_at = SystemClock.now();
+            let other = pin!(async {
+                SystemClock.sleep(hedge_delay).await;
+                query_any().await
+            });
+            let (replacement, answer) = tokio::select! {
+                answer = sentinel.primary(&session) => (None, answer?),
+                Ok((other, answer)) = other => (Some(other), answer),
+            };
+            (session, named) = (replacement.unwrap_or(session), answer);
+        }
+        Ok(())
+    }
+}
+
+impl Sentinel {
+    /// Connects to a Sentinel, and asks for the primary.
+    pub(super) async fn query(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
+        let session = Session::open(host, access.encryption.as_ref()).await?;
+        let is_refused = |error: &Error| error.kind() == ErrorKind::Unauthorized;
+        let mut login = session.log_in(&self.login).await;
+        if self.login.password.is_none() && login.as_ref().is_err_and(is_refused) {
+            login = session.log_in(&access.login).await;
+        }
+        login.map_err(|error| match is_refused(&error) {
+            true => error.with_message(
+                "the Sentinel refused the login; set its credentials with `sentinel_password` and, if \
+                 needed, `sentinel_username`",
+            ),
+            false => error,
+        })?;
+        let primary = self.primary(&session).await?;
+        Ok((session, primary))
+    }
+
+    async fn primary(&self, session: &Session) -> Result<Address> {
+        let found: Option<(String, u16)> =
+            session.ask(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&self.service)).await?;
+        found.map(|(name, port)| Address { name, port }).ok_or_else(|| {
+            let text = format!(
+                "the Sentinel does not know the service {:?}; list the valid names with `SENTINEL MASTERS`",
+                self.service
+            );
+            Error::new(ErrorKind::NotFound, "connect").with_message(text)
+        })
+    }
+}
+
+/// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
+pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
+    let (name, port) = text.rsplit_once(':')?;
+    let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
+    Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })
 }
 
 async fn refuse_replica(session: Session) -> Result<Session> {
-    match greeting(&session, "role").await?.as_deref() {
+    match hello_field(&session, "role").await?.as_deref() {
         // In a cluster, a replica redirects to its primary.
-        Some("replica") if greeting(&session, "mode").await?.as_deref() != Some("cluster") => {
+        Some("replica") if hello_field(&session, "mode").await?.as_deref() != Some("cluster") => {
             Err(Error::new(ErrorKind::Disconnected, "connect")
                 .with_message("the server is a replica, but windlass needs the primary"))
         }
@@ -176,7 +294,7 @@ async fn refuse_replica(session: Session) -> Result<Session> {
 }
 
 /// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
-pub(crate) async fn greeting(session: &Session, name: &str) -> Result<Option<String>> {
+pub(crate) async fn hello_field(session: &Session, name: &str) -> Result<Option<String>> {
     let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
     let field = fields.into_iter().find(|(found, _)| found == name);
     Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))

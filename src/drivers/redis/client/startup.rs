@@ -1,4 +1,6 @@
-//! Opens the first connection, and finds out what the server reveals about itself.
+//! Opens a broker's first connection, and checks the server's version, mode, persistence and eviction policy.
+//!
+//! [`Profile::read`] does that once. A source repeats the check for risky settings with a [`RiskWatch`].
 
 use std::sync::atomic::Ordering;
 
@@ -7,20 +9,19 @@ use redis::{InfoDict, cmd};
 
 use super::LOG;
 use super::connection::Connection;
-use super::digest::Digests;
 use super::errors::{Reply, optional};
-use super::replicas::check_wait;
-use super::servers::{Servers, greeting};
+use super::servers::{Servers, hello_field};
+use super::session::{Digests, check_wait};
 use crate::engine::Findings;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::url::invalid;
 
-/// The way in which a driver stores its leases.
+/// Which of a driver's keys have a time to live. The `volatile-*` eviction policies can delete those.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Locks {
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     None,
-    /// Keys with a time to live, which more policies evict.
+    /// The locks of jobs have one.
     Expire,
     /// All keys of the queue have a time to live.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
@@ -87,7 +88,8 @@ fn check_server(info: &InfoDict) -> Result<()> {
 /// The subject and the text of a warning about a setting.
 type Risk = (&'static str, &'static str);
 
-/// `keys` is the first word of a policy. Some hosts do not report their memory limit.
+/// Returns true if the eviction policy starts with `keys`, unless the server reports no memory limit. Some hosts omit
+/// the limit.
 fn evicts(info: &InfoDict, keys: &str) -> bool {
     info.get::<String>("maxmemory").as_deref() != Some("0")
         && info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
@@ -122,7 +124,7 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
 /// Finds the risky settings of a server while a source is open.
 pub(crate) struct RiskWatch {
     /// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
-    /// further question would be an entry in the `ACL LOG` of the server.
+    /// further `INFO` would be an entry in the `ACL LOG` of the server.
     logged: Option<Mutex<Vec<Risk>>>,
     locks: Locks,
 }
@@ -157,7 +159,7 @@ async fn inspect(
     let link = connection.first.get().await?;
     let session = &link.session;
     let lose = |error: &Error| {
-        if !Reply::of(error).is_some_and(Reply::is_occupied) {
+        if !Reply::of(error).is_some_and(Reply::is_busy) {
             link.watch.lose(error.clone());
         }
     };
@@ -168,10 +170,10 @@ async fn inspect(
     let mode = match setting("redis_mode") {
         _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
         Some(mode) => mode,
-        None => greeting(session, "mode").await?.unwrap_or_default(),
+        None => hello_field(session, "mode").await?.unwrap_or_default(),
     };
     if mode == "sentinel" {
-        return Err(invalid(format!("the server is a Sentinel; {}", servers.options.forms.sentinel)));
+        return Err(invalid(format!("the server is a Sentinel; {}", servers.options.hints.sentinel)));
     }
     if mode == "cluster" {
         let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();
@@ -182,7 +184,7 @@ async fn inspect(
         check_wait(session).await?;
     }
     session.replicas.note(info.as_ref());
-    servers.argument_limit.read("connect", &link).await?;
+    link.read_argument_limit("connect").await?;
     servers.digests.get_or_init(|| digests);
     Ok((mode == "cluster", info))
 }

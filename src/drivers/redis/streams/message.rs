@@ -1,4 +1,11 @@
-//! Converts between messages and the entries of a stream.
+//! Converts between messages and stream entries.
+//!
+//! An entry from windlass has some of the [`OWN_FIELDS`]. An entry from another program can have any fields, which
+//! become headers, and [`Body`] says where its body is. A *copy* is the new entry for a retry, a dead letter or a
+//! redrive. [`ForeignFields`] lets it keep the producer's fields.
+//!
+//! Entries outlive a release, so the names and meanings of these fields must not change. The Lua scripts read them,
+//! too.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +14,33 @@ use rmp::decode::{read_array_len, read_str_len};
 use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str_len};
 use serde_json::Value;
 
-use super::fields::{Foreign, is_bookkeeping};
 use crate::broker::Copying;
 use crate::drivers::shared::escaping::text;
 use crate::error::Result;
-use crate::message::{HeaderValue, Message};
+use crate::message::{HeaderValue, Headers, Message};
 use crate::source::{Body, DeadLetter, json};
+
+/// The header with the group of a message in a custom dead-letter queue, which several groups can share.
+pub(super) const GROUP_HEADER: &str = "windlass-group";
+
+/// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
+pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+
+/// The field of a copy that lists the names of the producer's fields, as a JSON array.
+const NAMES: &str = "windlass-fields";
+/// Takes the place of [`NAMES`] if the producer has added repeated fields to an entry in the format of windlass.
+const EXTRA_NAMES: &str = "windlass-extra-fields";
+/// The prefix of a field for a value whose name is taken. Its index in the list follows.
+const DISPLACED: &str = "windlass-field-";
+
+/// A script can pass only some thousand fields. Those of a larger entry stay headers.
+const MAX_FIELDS: usize = 1_000;
 
 /// The names and values of the fields of an entry.
 pub(super) type Fields = Vec<(Vec<u8>, Bytes)>;
 
 /// An entry of a stream, with its id.
 pub(super) type Entry = (String, Fields);
-
-/// The header with the group of a message in a chosen dead-letter queue, which several groups can share.
-pub(super) const GROUP_HEADER: &str = "windlass-group";
-
-/// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
-pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const GROUP: &str = "redriven messages go to a separate stream, so that other readers of this stream do not \
@@ -57,18 +73,18 @@ fn has_own_format(fields: &Fields, body: &Body) -> bool {
     }
 }
 
-/// Returns the message of an entry. `place` is the place of its body.
-pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Message {
+/// Returns the message of an entry. `body_source` says which field has its body.
+pub(super) fn read(entry: &str, fields: Fields, body_source: &Body, queue: &str) -> Message {
     let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u32>().ok();
-    let (is_own, mut others) = (has_own_format(&fields, place), Vec::new());
-    let foreign = Foreign::find(&fields, is_own);
+    let (is_own, mut others) = (has_own_format(&fields, body_source), Vec::new());
+    let foreign = ForeignFields::find(&fields, is_own);
     let (mut id, mut first_entry, mut body, mut properties) = (None, None, Bytes::new(), None);
     let (mut attempt, mut unsettled) = (None, 0_u32);
     for (name, value) in fields {
         match (&name[..], is_own) {
             (b"id", true) => id = Some(text(&value)),
-            // The header is for a later source with another `place`.
-            (b"id", false) if *place == Body::Standard => {
+            // The header is for a later source with another `body_source`.
+            (b"id", false) if *body_source == Body::Standard => {
                 id = Some(text(&value));
                 others.push((text(&name), value));
             }
@@ -92,7 +108,7 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
     // The id of an entry starts with its time.
     let message = message.with_ready_at_millis(entry.split_once('-').and_then(|(time, _)| time.parse().ok()));
     let message = json::received(message, properties.as_deref(), queue);
-    let message = find_body(others.into_iter().rev().fold(message, add_header), place);
+    let message = find_body(others.into_iter().rev().fold(message, add_header), body_source);
     foreign.into_iter().fold(message, Message::with_metadata)
 }
 
@@ -105,8 +121,8 @@ fn add_header(message: Message, (name, value): (String, Bytes)) -> Message {
 }
 
 /// Fills an empty body from the headers. This also repairs a message that was dead-lettered for lack of the option.
-fn find_body(message: Message, place: &Body) -> Message {
-    match place {
+fn find_body(message: Message, body_source: &Body) -> Message {
+    match body_source {
         Body::Field(name) => {
             let mut headers = message.headers().clone();
             match headers.remove(name).as_ref().and_then(HeaderValue::as_bytes) {
@@ -147,12 +163,14 @@ pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fi
     let values =
         [message.id().to_owned().into(), message.body().clone(), properties.into(), attempt, unsettled];
     let own = OWN_FIELDS.into_iter().map(Vec::from).zip(values);
-    Ok(own.chain(Foreign::of(message).map(Foreign::beside_own).unwrap_or_default()).collect())
+    Ok(own.chain(ForeignFields::of(message).map(ForeignFields::for_copy).unwrap_or_default()).collect())
 }
 
 /// Returns the entry that another program has written, if a command publishes its message again.
 pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
-    let Some(foreign) = message.is_copy().then(|| Foreign::of(message)).flatten() else { return Ok(None) };
+    let Some(foreign) = message.is_copy().then(|| ForeignFields::of(message)).flatten() else {
+        return Ok(None);
+    };
     let properties = json::write(&message.clone().with_headers(foreign.other_headers(message)))?;
     let (mut fields, prefix) = match foreign.is_whole {
         true => (foreign.fields.clone(), "windlass-"),
@@ -165,8 +183,8 @@ pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
 }
 
 /// Returns true if a script can take the body of a [`copy`] from the entry of the message.
-pub(super) fn has_body_in_entry(message: &Message, place: &Body) -> bool {
-    *place == Body::Standard && !message.body().is_empty() && Foreign::of(message).is_none()
+pub(super) fn has_body_in_entry(message: &Message, body_source: &Body) -> bool {
+    *body_source == Body::Standard && !message.body().is_empty() && ForeignFields::of(message).is_none()
 }
 
 /// Returns fields as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
@@ -204,4 +222,134 @@ pub(super) fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
         Some((id, fields.collect::<Option<_>>()?))
     };
     (0..read_array_len(&mut part).ok()?).map(|_| entry(&mut part)).collect()
+}
+
+/// The fields that another program has written. They are metadata of the message, so that a copy has them, too.
+///
+/// A retry or a dead letter needs the fields of windlass, whose names the producer may have used as well. Scripts also
+/// lose the order and the repetitions of fields. So such a copy lists the names in [`NAMES`], and stores a value that
+/// has lost its name under its index. `id 7 item lamp` becomes `id 1700-0 … item lamp windlass-field-0 7`.
+pub(super) struct ForeignFields {
+    pub(super) fields: Fields,
+    /// True if these fields are the whole entry. Otherwise, they were added to one in the format of windlass.
+    pub(super) is_whole: bool,
+}
+
+/// Returns true for the fields with which a copy records the producer's fields.
+pub(super) fn is_bookkeeping(name: &[u8]) -> bool {
+    name == NAMES.as_bytes() || name == EXTRA_NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
+}
+
+fn is_own_field(name: &[u8]) -> bool {
+    OWN_FIELDS.map(str::as_bytes).contains(&name)
+}
+
+impl ForeignFields {
+    /// Finds the fields of the producer in an entry.
+    pub(super) fn find(entry: &Fields, has_own_format: bool) -> Option<Self> {
+        if has_own_format && entry.iter().all(|(name, _)| is_own_field(name)) {
+            return None;
+        }
+        let is_added = |name: &[u8]| {
+            let marks: [&[u8]; 3] = [b"windlass-id", b"windlass-unsettled", b"windlass-properties"];
+            has_own_format && is_own_field(name) || is_bookkeeping(name) || marks.contains(&name)
+        };
+        let unlisted = || {
+            let fields = entry.iter().filter(|(name, _)| !is_added(name)).cloned().collect();
+            Self::new(fields, !has_own_format)
+        };
+        has_own_format.then(|| Self::listed(entry)).flatten().or_else(unlisted)
+    }
+
+    fn new(fields: Fields, is_whole: bool) -> Option<Self> {
+        let is_valid = (1..=MAX_FIELDS).contains(&fields.len())
+            && (is_whole || !fields.iter().any(|(name, _)| is_own_field(name)));
+        is_valid.then_some(Self { fields, is_whole })
+    }
+
+    /// Restores the producer's fields from a copy that lists their names.
+    fn listed(entry: &Fields) -> Option<Self> {
+        let mut values = last_values(entry);
+        let is_whole = values.contains_key(NAMES.as_bytes());
+        let names = values.get(if is_whole { NAMES } else { EXTRA_NAMES }.as_bytes())?;
+        let names: Vec<Value> = serde_json::from_slice(names).ok()?;
+        // Each value serves once, so a false list cannot multiply the size of the entry.
+        let field = |(index, name)| {
+            let name = match name {
+                Value::String(text) => text.into_bytes(),
+                bytes => serde_json::from_value(bytes).ok()?,
+            };
+            let displaced = values.remove(format!("{DISPLACED}{index}").as_bytes());
+            let value = displaced.or_else(|| values.remove(&name[..]))?;
+            Some((name, value.clone()))
+        };
+        Self::new(names.into_iter().enumerate().map(field).collect::<Option<_>>()?, is_whole)
+    }
+
+    /// Returns the fields of a message, unless its body or one of their headers was changed, as in an edited export.
+    pub(super) fn of(message: &Message) -> Option<&Self> {
+        let foreign = message.metadata::<Self>()?;
+        let (body, values) = (message.body(), last_values(&foreign.fields));
+        let is_kept = |(name, value): (&&[u8], &&Bytes)| match message.headers().get(&text(name)) {
+            Some(header) => header.as_bytes() == Some(&value[..]),
+            None => *value == body,
+        };
+        let has_body = || {
+            body.is_empty()
+                || values.values().any(|value| *value == body)
+                || *body == as_object(values.iter().map(|(name, value)| (text(name), &value[..])))
+        };
+        (values.iter().all(is_kept) && (!foreign.is_whole || has_body())).then_some(foreign)
+    }
+
+    /// Returns the fields to add to those of windlass.
+    pub(super) fn for_copy(&self) -> Fields {
+        let last: BTreeMap<_, _> = self.fields.iter().map(|(name, _)| name).zip(0..).collect();
+        if !self.is_whole && last.len() == self.fields.len() {
+            return self.fields.clone();
+        }
+        let mut stored = Vec::new();
+        for (index, (name, value)) in self.fields.iter().enumerate() {
+            let has_place = !is_own_field(name) && last[name] == index;
+            let name = if has_place { name.clone() } else { format!("{DISPLACED}{index}").into() };
+            stored.push((name, value.clone()));
+        }
+        let names = Value::from_iter(self.fields.iter().map(|(name, _)| as_json(name)));
+        stored.push((if self.is_whole { NAMES } else { EXTRA_NAMES }.into(), names.to_string().into()));
+        stored
+    }
+
+    /// Returns the headers that none of these fields stands for.
+    pub(super) fn other_headers(&self, message: &Message) -> Headers {
+        let mut headers = message.headers().clone();
+        self.fields.iter().for_each(|(name, _)| drop(headers.remove(&text(name))));
+        headers
+    }
+}
+
+fn last_values(fields: &Fields) -> BTreeMap<&[u8], &Bytes> {
+    fields.iter().map(|(name, value)| (&name[..], value)).collect()
+}
+
+/// Returns a list with `is_whole`, and then names and values in turn.
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let ForeignFields { fields, is_whole } = ForeignFields::of(message)?;
+    let texts = fields.iter().flat_map(|(name, value)| [&name[..], value].map(HeaderValue::text_or_bytes));
+    Some(HeaderValue::List([(*is_whole).into()].into_iter().chain(texts).collect()))
+}
+
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::List(list) = exported else { return None };
+    let [HeaderValue::Bool(is_whole), texts @ ..] = &list[..] else { return None };
+    let field = |pair: &[HeaderValue]| {
+        Some((pair.first()?.as_bytes()?.to_vec(), Bytes::copy_from_slice(pair.get(1)?.as_bytes()?)))
+    };
+    Some(
+        message.with_metadata(ForeignFields::new(
+            texts.chunks(2).map(field).collect::<Option<_>>()?,
+            *is_whole,
+        )?),
+    )
 }

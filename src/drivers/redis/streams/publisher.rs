@@ -1,20 +1,25 @@
-//! Adds messages to queues, and never creates a queue.
+//! Builds the commands that add messages to a queue, and passes them to the [`Sender`]. Never creates a queue.
+//!
+//! A plain publish is one `XADD`. In a cluster, it is a script that records the publish in one of the
+//! [`PublishRecords`]. A delayed message waits in a sorted set, until a fetch moves it to the stream.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::{Cmd, cmd};
 use uuid::Uuid;
 
-use super::fields::Foreign;
-use super::message::{self, Fields};
+use super::message::{self, Fields, ForeignFields};
+use super::names::Stream;
 use super::queue::Queue;
-use super::records::Records;
 use super::scripts;
 use crate::broker::{Once, Published};
+use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::is_dead_letter_queue;
 use crate::drivers::redis::client::errors::Reply;
 use crate::drivers::redis::client::lua::milliseconds;
-use crate::drivers::redis::client::sender::{Addition, Sender};
+use crate::drivers::redis::client::sender::{PublishCommand, Sender};
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -23,15 +28,18 @@ use crate::source::json;
 /// The limit for the fields of an entry in a stream. No setting raises it.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
 
+/// How long a [`Record`] is reused. Its key must still exist then, and `publish_in_cluster.lua` keeps it for 10 s.
+const RECORD_REUSE: Duration = Duration::from_secs(5);
+
 pub(super) struct Publisher {
     sender: Sender,
     /// Only a cluster has them.
-    records: Option<Records>,
+    records: Option<PublishRecords>,
 }
 
 impl Publisher {
-    pub(super) fn new(limit: Option<Duration>, in_cluster: bool) -> Self {
-        Self { sender: Sender::new(limit), records: in_cluster.then(Records::new) }
+    pub(super) fn new(timeout: Option<Duration>, in_cluster: bool) -> Self {
+        Self { sender: Sender::new(timeout), records: in_cluster.then(PublishRecords::new) }
     }
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
@@ -67,8 +75,8 @@ impl Publisher {
         add.arg(once.key()).arg(once.window().as_millis().to_string());
         add.arg(fields(queue, message, restored.as_ref(), properties.as_deref())?);
         // A repeated call would report the message as a duplicate of itself.
-        let addition = Addition { key: &stream.key, command: &add, may_repeat: false };
-        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        let publish = PublishCommand { key: &stream.key, command: &add, may_repeat: false };
+        self.sender.send_once(&queue.connection, publish).await.map_err(|error| queue.explain(error))
     }
 
     /// Adds a message to the streams of all subscribers. `topic` is the queue with the name of the topic.
@@ -89,8 +97,8 @@ impl Publisher {
             add
         };
         let command = script(&[stream.delayed(), stream.key.clone(), stream.signal(), stream.owner()]);
-        let addition = Addition { key: &stream.key, command: &command, may_repeat: false };
-        match self.sender.send_with(&queue.connection, addition, false).await {
+        let publish = PublishCommand { key: &stream.key, command: &command, may_repeat: false };
+        match self.sender.send_with(&queue.connection, publish, false).await {
             // While the slot moves, each command can have only one key.
             Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["TRYAGAIN"])) => {
                 if !queue.run::<bool>("find queue", cmd("EXISTS").arg(&stream.key)).await? {
@@ -109,8 +117,8 @@ impl Publisher {
     }
 
     async fn add(&self, queue: &Queue, command: &Cmd, may_repeat: bool) -> Result<()> {
-        let addition = Addition { key: &queue.stream.key, command, may_repeat };
-        self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+        let publish = PublishCommand { key: &queue.stream.key, command, may_repeat };
+        self.sender.send(&queue.connection, publish).await.map_err(|error| queue.explain(error))
     }
 }
 
@@ -137,8 +145,59 @@ fn fields<'a>(
 
 /// Returns the fields for a message from another program. A dead letter needs those of windlass, too.
 fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
-    if message.is_copy() && is_dead_letter_queue(&queue.name) && Foreign::of(message).is_some() {
+    if message.is_copy() && is_dead_letter_queue(&queue.name) && ForeignFields::of(message).is_some() {
         return message::copy(message, 1, 0).map(Some);
     }
     message::restore(message)
+}
+
+/// A key that serves one publish at a time.
+pub(super) struct Record {
+    pub(super) key: String,
+    /// True if no server has this key yet.
+    pub(super) is_new: bool,
+    /// The start of the [`Period`] to which the key belongs.
+    period: Instant,
+}
+
+/// A pool of the keys in which a cluster records the publishes in flight, so that a repeated call adds no duplicate.
+///
+/// The key of a confirmed publish is used again, so their number follows the publishes in flight, and not the
+/// throughput.
+pub(super) struct PublishRecords(Mutex<Period>);
+
+/// The keys that were first used since `start`. All are dropped after [`RECORD_REUSE`].
+struct Period {
+    start: Instant,
+    /// The free keys, by the key of their stream.
+    free: HashMap<String, Vec<String>>,
+}
+
+impl PublishRecords {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(Period { start: SystemClock.now(), free: HashMap::new() }))
+    }
+
+    fn period(&self) -> MutexGuard<'_, Period> {
+        self.0.lock()
+    }
+
+    pub(super) fn take(&self, stream: &Stream) -> Record {
+        let (mut period, now) = (self.period(), SystemClock.now());
+        if now - period.start >= RECORD_REUSE {
+            *period = Period { start: now, free: HashMap::new() };
+        }
+        let free = period.free.get_mut(&stream.key).and_then(Vec::pop);
+        let is_new = free.is_none();
+        let key = free.unwrap_or_else(|| format!("{}.{}", stream.delayed(), Uuid::new_v4()));
+        Record { key, is_new, period: period.start }
+    }
+
+    /// Frees the key of a confirmed publish. After any other, a late command could still overwrite the key.
+    pub(super) fn free(&self, stream: &Stream, record: Record) {
+        let mut period = self.period();
+        if record.period == period.start {
+            period.free.entry(stream.key.clone()).or_default().push(record.key);
+        }
+    }
 }

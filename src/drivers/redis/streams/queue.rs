@@ -1,7 +1,9 @@
-//! A queue as one group sees it: runs its scripts, and creates and deletes it.
+//! A queue as one consumer group sees it: builds and runs its script calls, and creates, converts and deletes it.
 //!
-//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception is a
-//! stream that reappears after a loss of data, if a running source had the only group of that queue.
+//! Acks delete entries only from a stream that `create_queue` has created, or whose `trim` key allows it. The exception
+//! is a stream that reappears after a loss of data, if a running source had the only group of that queue.
+//!
+//! `scripts/keyed/state.lua` has the design of keyed queues. The methods that count and read messages are in `browse`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +13,25 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::names::{DEFAULT_GROUP, Stream};
 use super::{LOG, scripts};
+use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{missing, taken};
 use crate::drivers::redis::client::connection::Connection;
-use crate::drivers::redis::client::errors::{Reply, is_denial, may_pass};
+use crate::drivers::redis::client::errors::{Reply, is_denial, may_be_transient};
 use crate::drivers::redis::client::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Body;
 
+const CONVERT: &str = "convert queue";
+
+const CONVERT_SHARED: &str = "cannot convert a stream that has consumer groups other than `windlass` or was created \
+                      by another application; create a new keyed queue, and move the messages to it";
+const CONVERT_BUSY: &str = "the queue was not converted, because messages were still in flight; stop the consumers, \
+                    or try again with a longer `lease_ms` in the URL";
+
+/// The pause while a conversion waits for the messages in flight.
+const CONVERT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The keys and settings of a queue, with the connection on which to reach it. Holds no state.
 #[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
@@ -34,6 +48,8 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Returns the command that runs a script, with the keys and the arguments of `queue.lua`.
+    ///
+    /// The scripts address these keys by position, and `claimed.lua` expects the owner last.
     pub(super) fn script(&self, script: &str) -> Cmd {
         let Self { stream, group, .. } = self;
         let keys = [
@@ -82,7 +98,7 @@ impl Queue {
             .map_err(|error| self.explain(error))
     }
 
-    /// Adds the queue to an error.
+    /// Adds the queue to an error, and translates the errors `CLAIMED` and `KEYED` that the scripts raise.
     pub(super) fn explain(&self, error: Error) -> Error {
         let Stream { key, prefix, .. } = &self.stream;
         let error = match error.kind() {
@@ -105,7 +121,7 @@ impl Queue {
             _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
             _ => error,
         };
-        let is_transient = may_pass(&error);
+        let is_transient = may_be_transient(&error);
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 
@@ -175,6 +191,7 @@ impl Queue {
         }
     }
 
+    /// Deletes the stream and its other keys, but not its dead-letter queue.
     pub(super) async fn delete(&self) -> Result<()> {
         self.check_deletion().await?;
         let groups = match self.groups("delete queue").await {
@@ -196,4 +213,37 @@ impl Queue {
         }
         self.run("delete queue", &unlink).await
     }
+
+    /// Creates a keyed queue unless the queue exists. Returns its limit for each key, or `None` if it is plain.
+    pub(super) async fn create_keyed(&self, max_per_key: u32) -> Result<Option<u32>> {
+        self.run("create queue", self.script(&scripts::KEYED_CREATE).arg(max_per_key)).await
+    }
+
+    pub(super) async fn max_per_key(&self) -> Result<Option<u32>> {
+        self.run("find queue", cmd("GET").arg(self.stream.limit())).await
+    }
+
+    /// Makes a queue keyed, changes its limit, or makes it plain.
+    ///
+    /// Waits for up to one lease while a keyed queue has messages in flight, because they would be delivered again.
+    pub(super) async fn convert(&self, max_per_key: Option<u32>) -> Result<()> {
+        let end = after(SystemClock.now(), self.lease + CONVERT_POLL_INTERVAL);
+        let script = self.script(&scripts::KEYED_CONVERT).arg(max_per_key.unwrap_or(0)).take();
+        let (kind, text) = loop {
+            match &*self.run::<String>(CONVERT, &script).await.map_err(explain_keyed)? {
+                "done" => return Ok(()),
+                "shared" => break (ErrorKind::Unsupported, CONVERT_SHARED),
+                _ if SystemClock.now() >= end => break (ErrorKind::Timeout, CONVERT_BUSY),
+                _ => SystemClock.sleep(CONVERT_POLL_INTERVAL).await,
+            }
+        };
+        Err(Error::new(kind, CONVERT).with_message(text).with_context("queue", &self.name))
+    }
+}
+
+/// Names the further ACL rules of a keyed queue. A server may not say which command a script was denied.
+pub(super) fn explain_keyed(error: Error) -> Error {
+    let Some(denial) = error.message().filter(|_| is_denial(&error)) else { return error };
+    let text = format!("{denial}; keyed queues also need `+hdel +hget +hset +zrange +zrangebylex`");
+    error.with_message(text)
 }

@@ -1,4 +1,7 @@
-//! Joins the Lua scripts from their parts.
+//! Concatenates the Lua scripts from the files in `scripts/`.
+//!
+//! The parts of a script share one scope, so each can use the locals of those before it, and their order matters. The
+//! last part returns the reply. Scripts that include `queue` take the keys and arguments of `Queue::script`.
 
 use std::sync::LazyLock;
 
@@ -18,17 +21,17 @@ scripts! {
     BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
     CHANGE = "stream" "now" "claimed" "ids" "queue" "signal" "change";
     COUNT = "count";
-    CREATE = "stream" "claimed" "handmade" "create";
+    CREATE = "stream" "claimed" "manual_group" "create";
     DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
-    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "read" "outlook" "fetch";
+    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "read" "forecast" "fetch";
     HOLD = "stream" "now" "claimed" "ids" "queue" "hold";
     IN_FLIGHT = "stream" "now" "claimed" "ids" "queue" "in_flight";
-    JOIN = "stream" "now" "claimed" "ids" "queue" "handmade" "join";
+    JOIN = "stream" "now" "claimed" "ids" "queue" "manual_group" "join";
     KEYED_CHANGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/change";
     KEYED_CONVERT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/admit" "keyed/convert";
     KEYED_COUNT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/count";
     KEYED_CREATE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/create";
-    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "outlook"
+    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "forecast"
         "keyed/state" "keyed/turns" "keyed/admit" "keyed/fetch";
     KEYED_PAGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/page";
     KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "failures" "keyed/settle";
@@ -51,7 +54,8 @@ scripts! {
     WAKE = "stream" "now" "claimed" "ids" "queue" "signal" "wake";
 }
 
-/// Returns the long scripts that run for each message or batch.
+/// Returns the long scripts that run for each message or batch. They are sent by their digests, if the user may do
+/// that.
 pub(super) fn frequent() -> [&'static str; 9] {
     [
         &ACK,
