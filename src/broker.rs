@@ -11,16 +11,16 @@ pub(crate) mod backend;
 mod inspection;
 #[cfg(feature = "schedule")]
 pub(crate) mod schedules;
-mod sources;
 #[doc(hidden)] // shown as `windlass::topology`
 pub mod topology;
 
 use std::collections::HashSet;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
@@ -35,14 +35,14 @@ pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{LimitObstacle, Permits};
 
 use self::backend::{Backend, BrokerFacts, Catalog, View};
-use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::codec::queue::{check_existing_name, missing};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::trace::Spans;
 use crate::network::connection::Compression;
-use crate::source::{MessageSource, ReadStats, SourceOptions, describe};
+use crate::source::last_step::LastSteps;
+use crate::source::{Health, MessageSource, ReadStats, SourceOptions, describe};
 
 /// A connection to a broker. Clones share it.
 ///
@@ -296,5 +296,53 @@ fn name_queue(queue: &str) -> impl Fn(Error) -> Error {
 impl fmt::Debug for Broker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Broker").field("system", &self.system()).finish_non_exhaustive()
+    }
+}
+
+// JOINED: Keeps track of the open sources of a broker, to close them with it.
+
+/// The sources that a connection has opened.
+#[derive(Default)]
+struct OpenSources {
+    open: Mutex<Vec<Weak<dyn MessageSource>>>,
+    /// Cancelled under the lock of `open`.
+    closed: CancellationToken,
+    last_steps: Arc<LastSteps>,
+}
+
+impl OpenSources {
+    fn check_open(&self, operation: &'static str) -> Result<()> {
+        if self.closed.is_cancelled() { Err(Error::new(ErrorKind::Closed, operation)) } else { Ok(()) }
+    }
+
+    /// Waits until the connection begins to close.
+    async fn closing(&self) {
+        self.closed.cancelled().await;
+    }
+
+    /// Adds a source, unless the connection was closed while the source was being opened.
+    fn add(&self, source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
+        let mut open = self.open.lock();
+        self.check_open("open")?;
+        open.retain(|source| source.strong_count() > 0);
+        open.push(Arc::downgrade(&source));
+        Ok(source)
+    }
+
+    /// Returns true if a source of this queue is open.
+    fn contains(&self, queue: &str) -> bool {
+        let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
+        open.iter().any(|source| source.queue_name() == queue && source.health() != Health::Closed)
+    }
+
+    /// Closes all sources. Returns the first error.
+    async fn close(&self) -> Result<()> {
+        let open = {
+            let open = self.open.lock();
+            self.closed.cancel();
+            open.clone() // for a second call, which waits for the same sources
+        };
+        let sources = open.into_iter().filter_map(|source| source.upgrade());
+        join_all(sources.map(|source| async move { source.close().await })).await.into_iter().collect()
     }
 }

@@ -103,8 +103,6 @@ mod field_path;
 mod json;
 #[cfg(feature = "lz4")]
 mod lz4;
-#[cfg(feature = "json")]
-mod message;
 mod optional;
 #[cfg(feature = "protobuf")]
 mod protobuf;

@@ -8,14 +8,11 @@ mod decoder;
 mod done;
 mod error;
 mod event;
-mod failure;
 mod forward;
 mod guard;
-mod inner;
 mod name;
 mod policies;
 pub(crate) mod retry_policy;
-pub(crate) mod route_policy;
 #[cfg(feature = "json")]
 #[doc(hidden)] // shown as `windlass::router`
 pub mod router;
@@ -25,6 +22,7 @@ mod state;
 mod tower;
 pub(crate) mod unknown_kinds;
 
+use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
@@ -34,11 +32,10 @@ pub use circuit_breaker::{CircuitBreaker, CircuitState};
 pub use concurrency::Concurrency;
 pub use context::Context;
 pub use done::Done;
+pub use error::Failure;
 pub use error::{Direction, HandlerError};
 pub use event::{CallEvent, Outcome};
-pub use failure::Failure;
 pub use forward::Forward;
-pub use inner::InnerHandler;
 pub use policies::WithPolicies;
 #[doc(hidden)]
 pub use routes::Routes;
@@ -249,5 +246,33 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
 
     fn inner_handler(&self) -> Option<InnerHandler<'_>> {
         Some(InnerHandler::new(&**self))
+    }
+}
+
+// JOINED: The handler inside a wrapper, without its types.
+
+/// The facts that a consumer needs about a wrapped handler. See [`Handler::inner_handler`].
+pub struct InnerHandler<'a> {
+    name: &'a str,
+    circuit_breakers: Vec<CircuitBreaker>,
+    concurrency_limit: Option<Concurrency>,
+    routes: Option<Arc<Routes>>,
+}
+
+impl<'a> InnerHandler<'a> {
+    /// Describes a handler. Its payload and its output can differ from those of the wrapper.
+    pub fn new<T>(handler: &'a impl Handler<T>) -> Self {
+        Self {
+            name: handler.handler_name(),
+            circuit_breakers: handler.circuit_breakers(),
+            concurrency_limit: handler.concurrency_limit(),
+            routes: handler.routes(),
+        }
+    }
+}
+
+impl fmt::Debug for InnerHandler<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InnerHandler").field("name", &self.name).finish_non_exhaustive()
     }
 }

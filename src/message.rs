@@ -2,11 +2,9 @@
 
 #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(unreachable_pub))]
 pub(crate) mod amqp;
-mod conversions;
 mod headers;
 mod id;
 mod recent;
-mod route;
 pub(crate) mod scheduling;
 pub(crate) mod trace;
 
@@ -24,7 +22,6 @@ use crate::clock::backoff::RetryRule;
 use crate::error::text::shorten;
 
 pub use headers::{HeaderValue, Headers};
-pub use route::Route;
 pub use trace::TraceParent;
 #[cfg(feature = "opentelemetry")]
 #[doc(hidden)]
@@ -671,6 +668,63 @@ impl Message {
             let error = content.headers.remove(Self::LAST_ERROR);
             content.last_error = error.as_ref().and_then(HeaderValue::as_str).map(Into::into);
         })
+    }
+}
+
+// JOINED: Creates messages from the values that programs have at hand.
+
+macro_rules! from {
+    (|$body:ident| $bytes:expr; $($type:ty),+) => {
+        $(impl From<$type> for Message {
+            fn from($body: $type) -> Self {
+                Self::new($bytes)
+            }
+        })+
+    };
+}
+
+from!(|body| body; String, Vec<u8>, Bytes);
+from!(|body| Bytes::copy_from_slice(body); &[u8], &Vec<u8>);
+from!(|body| body.to_owned(); &str, &String);
+
+impl<const N: usize> From<&[u8; N]> for Message {
+    fn from(body: &[u8; N]) -> Self {
+        body[..].into()
+    }
+}
+
+#[cfg(feature = "json")]
+impl From<&serde_json::Value> for Message {
+    fn from(payload: &serde_json::Value) -> Self {
+        Self::new(payload.to_string()).with_content_type("application/json")
+    }
+}
+
+#[cfg(feature = "json")]
+impl From<serde_json::Value> for Message {
+    fn from(payload: serde_json::Value) -> Self {
+        Self::from(&payload)
+    }
+}
+
+// JOINED: The way by which a message reached its queue.
+
+/// The exchange and the routing key by which a message has reached its queue. Retries, dead letters and redrives keep them.
+///
+/// If a producer delays a message in a queue with a TTL, these are the ones with which it leaves that queue. On NATS, these are the stream and the subject.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Route {
+    /// The exchange.
+    pub exchange: String,
+    /// The routing key, such as `order.paid`.
+    pub key: String,
+}
+
+impl Route {
+    /// Creates a route.
+    pub fn new(exchange: impl Into<String>, key: impl Into<String>) -> Self {
+        Self { exchange: exchange.into(), key: key.into() }
     }
 }
 

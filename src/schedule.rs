@@ -23,7 +23,6 @@
 //! ```
 
 mod calendar;
-mod cursor;
 mod publisher;
 
 use std::fmt;

@@ -1,11 +1,7 @@
 //! A rate limit that processes share through a broker.
 
-mod forecast;
-mod permits;
-mod refusal;
 mod slots;
 mod spacing;
-mod store_clock;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -17,15 +13,14 @@ use parking_lot::Mutex;
 
 use self::slots::{Reply, Slot, Slots};
 use self::spacing::Spacing;
-use self::store_clock::StoreClock;
 use super::Broker;
 use super::backend::{Pause, Reservation};
-use crate::clock::{Clock, LONGEST_WAIT};
+use crate::clock::{Clock, LONGEST_WAIT, after};
 use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
-pub(crate) use self::permits::Permits;
-pub(crate) use self::refusal::LimitObstacle;
+pub(crate) use self::slots::LimitObstacle;
+pub(crate) use self::slots::Permits;
 
 const LOG: &str = "windlass::shared_limit";
 
@@ -359,5 +354,26 @@ impl SharedLimit {
         {
             limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&obstacle));
         }
+    }
+}
+
+// JOINED: Translates the times of a store to the local clock.
+
+/// The last time of a store, in microseconds, and the local time at that moment.
+#[derive(Clone, Copy, Default)]
+struct StoreClock(Option<(i64, Instant)>);
+
+impl StoreClock {
+    /// Returns the local time at which the store has read `time` from its clock.
+    ///
+    /// Earlier replies predict it, so that a slow reply does not shift its slots onto those of other processes. The request
+    /// and the reply bound it, which corrects any drift or jump.
+    fn translate(&mut self, time: i64, sent: Instant, received: Instant) -> Instant {
+        let predicted = self.0.and_then(|(earlier, local)| {
+            Some(after(local, Duration::from_micros(u64::try_from(time - earlier).ok()?)))
+        });
+        let local = predicted.filter(|predicted| (sent..=received).contains(predicted)).unwrap_or(received);
+        self.0 = Some((time, local));
+        local
     }
 }

@@ -30,10 +30,8 @@ pub(crate) mod delayed;
 mod exchange;
 #[cfg(feature = "serde")]
 mod file;
-mod pattern;
 mod queue;
 pub(crate) mod routing;
-mod spelling;
 pub(crate) mod standard;
 
 pub use binding::BindingSpec;

@@ -4,6 +4,8 @@
 mod bounded;
 #[cfg(feature = "gzip")]
 mod gzip;
+#[cfg(feature = "lz4")]
+pub(super) mod lz4;
 #[cfg(any(feature = "gzip", feature = "lz4"))]
 pub(super) mod stream;
 #[cfg(feature = "zstd")]

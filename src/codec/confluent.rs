@@ -10,7 +10,6 @@ mod frame;
 mod json;
 #[cfg(feature = "confluent-protobuf")]
 mod protobuf;
-mod registry;
 mod schema;
 #[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
 mod varint;
@@ -19,10 +18,10 @@ mod viewer;
 
 #[cfg(feature = "confluent-avro")]
 pub use avro::ConfluentAvro;
+pub use client::SchemaRegistry;
 #[cfg(feature = "confluent-json")]
 pub use json::ConfluentJson;
 #[cfg(feature = "confluent-protobuf")]
 pub use protobuf::ConfluentProtobuf;
-pub use registry::SchemaRegistry;
 #[cfg(feature = "confluent-avro")]
 pub use viewer::RecordViewer;

@@ -1,5 +1,3 @@
-mod frame;
-
 use std::borrow::Cow;
 
 use lz4_flex::block::{compress_prepend_size, decompress_into};
@@ -152,7 +150,7 @@ fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
 pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
     let is = |name| label.eq_ignore_ascii_case(name);
     if is("lz4-frame") || is("lz4") && body.starts_with(LZ4_MAGIC) {
-        frame::decompress(body, max_bytes)
+        super::compression::lz4::decompress(body, max_bytes)
     } else if is("lz4") || is("lz4-block") {
         decompress_block(body, max_bytes)
     } else {

@@ -8,8 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::context::Context;
-use super::error::HandlerError;
-use super::failure::chain;
+use super::error::{HandlerError, chain};
 use super::guard::caught;
 use super::unknown_kinds::{Sighting, UnknownKinds};
 use crate::codec::Codec;

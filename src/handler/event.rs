@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::error::HandlerError;
-use super::route_policy::RoutePolicy;
+use super::routes::RoutePolicy;
 use crate::error::OneLine;
 use crate::message::Message;
 

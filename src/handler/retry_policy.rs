@@ -1,10 +1,8 @@
 //! Decides how long a failed message waits, and when it has had its last attempt.
 
-mod steps;
-
 use std::time::Duration;
 
-use crate::clock::backoff::{Backoff, Pause, seed};
+use crate::clock::backoff::{Backoff, Pause, random_share, seed};
 use crate::message::Message;
 use crate::source::{Capabilities, Cause, Nack};
 
@@ -59,7 +57,7 @@ impl RetryPolicy {
     /// Jitter spreads the retries of messages that have failed together: a retry comes early by up to a tenth of its
     /// delay, and the next delay is longer by as much. It is omitted in RabbitMQ's wait queues, where round delays cost less.
     pub fn for_up_to(duration: Duration) -> Self {
-        Self { delays: Delays::Steps, retries: steps::retries(duration) }
+        Self { delays: Delays::Steps, retries: step_retries(duration) }
     }
 
     /// Retries without a limit, with the delays of [`for_up_to`](Self::for_up_to).
@@ -134,8 +132,8 @@ impl RetryPolicy {
             (Pause::Backoff(backoff), _) | (Pause::OfConsumer, &Delays::Backoff(backoff)) => {
                 of_backoff(backoff)
             }
-            (Pause::OfConsumer, Delays::Steps) if broker.wait_queues => steps::delay(attempt),
-            (Pause::OfConsumer, Delays::Steps) => steps::jittered_delay(attempt, self.retries, seed),
+            (Pause::OfConsumer, Delays::Steps) if broker.wait_queues => step_delay(attempt),
+            (Pause::OfConsumer, Delays::Steps) => jittered_step_delay(attempt, self.retries, seed),
             // A message can allow more retries than the list has.
             (Pause::OfConsumer, Delays::List(delays)) => {
                 let listed = delays.get(attempt as usize - 1).or(delays.last()).copied();
@@ -147,7 +145,7 @@ impl RetryPolicy {
     /// Returns true if the delays add up to `limit`, without their jitter.
     pub(crate) fn reaches(&self, limit: Duration) -> bool {
         match &self.delays {
-            Delays::Steps => steps::retries(limit) <= self.retries,
+            Delays::Steps => step_retries(limit) <= self.retries,
             Delays::List(delays) => {
                 delays.iter().copied().fold(Duration::ZERO, Duration::saturating_add) >= limit
             }
@@ -169,6 +167,62 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self::for_up_to(DAY)
     }
+}
+
+// JOINED: The delays of the default policy, of `for_up_to` and of `forever`.
+
+/// The first delays in seconds, each with its number of retries. On RabbitMQ, each takes a single wait queue.
+const STEPS: [(u64, u32); 5] = [(1, 1), (4, 1), (15, 1), (60, 1), (300, 12)];
+
+/// The delay of all later retries.
+const LAST_STEP: Duration = Duration::from_secs(1_800);
+
+/// The largest share of its delay by which a retry comes early.
+const STEP_JITTER: f64 = 0.1;
+
+fn first_steps() -> impl Iterator<Item = Duration> {
+    STEPS.into_iter().flat_map(|(seconds, retries)| (0..retries).map(move |_| Duration::from_secs(seconds)))
+}
+
+/// Returns the delay after the failure of an attempt, counted from 1.
+fn step_delay(attempt: u32) -> Duration {
+    let mut last_attempt = 0;
+    for (seconds, retries) in &STEPS {
+        last_attempt += retries;
+        if attempt <= last_attempt {
+            return Duration::from_secs(*seconds);
+        }
+    }
+    LAST_STEP
+}
+
+/// Like [`step_delay`], with jitter, for a policy with this number of `retries`.
+///
+/// Each retry but the last comes a little early, and the next delay makes up for that. So the jitter never adds up, and the
+/// last retry is on time.
+fn jittered_step_delay(attempt: u32, retries: u32, seed: u64) -> Duration {
+    let lead = |attempt: u32| match (1..retries).contains(&attempt) {
+        true => Duration::from_millis(
+            step_delay(attempt).mul_f64(STEP_JITTER * random_share(attempt, seed)).as_millis() as u64,
+        ),
+        false => Duration::ZERO,
+    };
+    step_delay(attempt) + lead(attempt.saturating_sub(1)) - lead(attempt)
+}
+
+/// Returns the smallest number of retries whose delays add up to at least `duration`.
+fn step_retries(duration: Duration) -> u32 {
+    let mut left = duration;
+    let mut retries = 0_u32;
+    for delay in first_steps() {
+        if left.is_zero() {
+            return retries;
+        }
+        left = left.saturating_sub(delay);
+        retries += 1;
+    }
+    let later = left.as_nanos().div_ceil(LAST_STEP.as_nanos());
+    retries.saturating_add(u32::try_from(later).unwrap_or(u32::MAX))
 }
 
 #[test]
@@ -200,13 +254,57 @@ fn the_manual_has_the_defaults() {
 
     let policy = RetryPolicy::default();
     let attempts = Vec::from_iter(1..policy.attempts());
-    for alike in attempts.chunk_by(|one, next| steps::delay(*one) == steps::delay(*next)) {
+    for alike in attempts.chunk_by(|one, next| step_delay(*one) == step_delay(*next)) {
         let range = match alike {
             [first, .., last] => format!("{first} to {last}"),
             _ => alike[0].to_string(),
         };
-        assert_row(&[&range, &time(steps::delay(alike[0]))]);
+        assert_row(&[&range, &time(step_delay(alike[0]))]);
     }
     assert_row(&[&policy.attempts().to_string(), "none; the message is dead-lettered"]);
     assert_eq!(policy.delays, Delays::Steps);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{delay, jittered_step_delay, retries};
+
+    #[test]
+    fn the_last_retry_is_the_first_one_that_covers_the_duration() {
+        for seconds in (0..=90).chain([3_679, 3_680, 3_681, 5_480, 5_481, 7_200, 86_400]) {
+            let duration = Duration::from_secs(seconds);
+            let delays = Vec::from_iter((1..=step_retries(duration)).map(delay));
+            let total: Duration = delays.iter().sum();
+            assert!(total >= duration, "{seconds}");
+            assert!(delays.last().is_none_or(|last| total - *last < duration), "{seconds}");
+        }
+    }
+
+    #[test]
+    fn the_jitter_changes_the_delays_but_not_their_sum() {
+        for (seed, retries) in (0..100).zip((2..70).cycle()) {
+            let plain = Vec::from_iter((1..=retries).map(delay));
+            let jittered =
+                Vec::from_iter((1..=retries).map(|attempt| jittered_step_delay(attempt, retries, seed)));
+            assert_eq!(jittered.iter().sum::<Duration>(), plain.iter().sum::<Duration>(), "{seed}");
+            assert_ne!(jittered, plain, "{seed}");
+            assert!(
+                jittered.iter().zip(plain).all(|(jittered, plain)| jittered.abs_diff(plain) <= plain / 10)
+            );
+        }
+    }
+
+    #[test]
+    fn the_tools_outwait_the_longest_delay() {
+        assert!(
+            super::LAST_STEP.mul_f64(1.0 + super::STEP_JITTER) < crate::clock::backoff::LONGEST_RETRY_PAUSE
+        );
+    }
+
+    #[test]
+    fn extreme_durations_have_one_retry_or_no_end() {
+        assert_eq!([Duration::from_nanos(1), Duration::MAX].map(retries), [1, u32::MAX]);
+    }
 }

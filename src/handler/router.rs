@@ -52,33 +52,29 @@
 //! Events, metrics and dead letters show the kind.
 
 mod cloud_events;
-mod envelope;
 mod kinds;
-mod policy;
 #[cfg(feature = "confluent-avro")]
 mod record_name;
-mod route;
-mod rule;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 pub use crate::handler::routes::Undecoded;
-pub use policy::Route;
-pub use route::IntoHandler;
 
-use self::envelope::Envelope;
 use self::kinds::Reading;
-use self::policy::WithPolicy;
-use self::route::{Call, Decoding};
-use self::rule::{Choice, Rule};
+use super::routes::RoutePolicy;
+use crate::codec::field::find;
 use crate::codec::queue::Queue;
-use crate::codec::{Codec, refuse_spring_batch};
-use crate::handler::routes::Routes;
+use crate::codec::{Codec, json_of, refuse_spring_batch};
+use crate::error::BoxError;
+use crate::handler::retry_policy::RetryPolicy;
+use crate::handler::routes::{FindRoute, Routes, cut_kind};
 use crate::handler::unknown_kinds::UnknownKinds;
-use crate::handler::{Context, Decoder, Handler, HandlerError};
+use crate::handler::{Context, Decoder, Handler, HandlerError, WithState, guarded};
 use crate::message::Message;
 
 /// A handler that passes each message to the route for its kind. The [module](self) has an example.
@@ -341,5 +337,280 @@ impl<S: Send + Sync + 'static, O: Send + 'static> Handler<Undecoded> for Router<
 impl<S, O> fmt::Debug for Router<S, O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Router").field("kinds", &self.routes).finish_non_exhaustive()
+    }
+}
+
+// JOINED: One route, without the types of its payload and its handler.
+
+/// The handler of a route: any [`Handler`], or an async function of the state `S`, the payload `T` and the context.
+///
+/// `O` is its output. The compiler infers `M`, which keeps the two cases apart.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler for a route of this router",
+    label = "not a handler for this route",
+    note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, optionally with the router's state as its first parameter",
+    note = "the state of this router is `{S}`; set it with `with_state` before the route",
+    note = "with a typed queue or a codec, `T` must be its payload",
+    note = "all routes of a router have the same `O`; for a route that returns a `Forward`, wrap it in `Forward::with`",
+    note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`"
+)]
+pub trait IntoHandler<S, T, O, M> {
+    #[doc(hidden)]
+    type Handler: Handler<T, Output = O>;
+
+    #[doc(hidden)]
+    fn into_handler(self, state: &S) -> Self::Handler;
+
+    #[doc(hidden)]
+    fn policy(&self) -> Option<RoutePolicy> {
+        None
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, T, O, H: Handler<T, Output = O>> IntoHandler<S, T, O, ()> for H {
+    type Handler = H;
+
+    fn into_handler(self, _: &S) -> H {
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, T, O, F, Fut, E> IntoHandler<S, T, O, (S,)> for F
+where
+    S: Clone + Send + Sync + 'static,
+    F: Fn(S, T, Context) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<O, E>> + Send,
+    T: Send,
+    O: Send + 'static,
+    E: Into<BoxError> + 'static,
+{
+    type Handler = WithState<S, F>;
+
+    fn into_handler(self, state: &S) -> WithState<S, F> {
+        WithState::new(state.clone(), self)
+    }
+}
+
+trait Call<O>: Send + Sync {
+    fn call<'a>(
+        &'a self,
+        context: Context,
+        envelope: Option<&'a Envelope>,
+    ) -> BoxFuture<'a, Result<O, HandlerError>>;
+}
+
+struct Decoding<T, H> {
+    decoder: Decoder<T>,
+    handler: H,
+}
+
+impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Decoding<T, H> {
+    fn call<'a>(
+        &'a self,
+        context: Context,
+        envelope: Option<&'a Envelope>,
+    ) -> BoxFuture<'a, Result<H::Output, HandlerError>> {
+        Box::pin(async move {
+            context.set_handled(false);
+            let data = match envelope {
+                Some(envelope) => envelope.open(context.message()).map_err(HandlerError::invalid_input)?,
+                None => None,
+            };
+            let decoded = self.decoder.decode(data.as_deref().unwrap_or(context.message())).await;
+            let payload = self.decoder.unless_expired(decoded, &context)?;
+            context.set_handled(true);
+            self.handler.handle_owned(payload, context).await
+        })
+    }
+}
+
+// JOINED: A route with its own retry policy and timeout.
+
+/// The handler of a route, with settings that replace those of the consumer for its kind.
+///
+/// ```
+/// use std::time::Duration;
+/// use windlass::consumer::RetryPolicy;
+/// use windlass::router::Route;
+/// use windlass::{Context, HandlerError, Router};
+///
+/// async fn send_code(phone: String, _: Context) -> Result<(), HandlerError> { Ok(()) }
+/// async fn export(account: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
+///
+/// let twice = RetryPolicy::delays([1, 5].map(Duration::from_secs));
+/// let router = Router::new()
+///     .route("login.code", Route::new(send_code).retry_policy(twice))
+///     .route("export", Route::new(export).timeout(Duration::from_hours(2)));
+/// ```
+///
+/// If the handler is another router, the settings apply to those of its routes that have none of their own.
+#[must_use]
+pub struct Route<H> {
+    handler: H,
+    policy: RoutePolicy,
+}
+
+impl<H> Route<H> {
+    /// Wraps anything that [`Router::route`](Router::route) takes as a handler.
+    pub fn new(handler: H) -> Self {
+        Self { handler, policy: RoutePolicy::default() }
+    }
+
+    /// Sets the number and the delays of retries. Default: the [policy](crate::QueueConsumer::retry_policy) of the consumer.
+    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
+        self.policy.retries = Some(policy);
+        self
+    }
+
+    /// Sets the timeout for each call, which may be shorter or longer than that of the consumer. Default: the
+    /// [timeout](crate::QueueConsumer::timeout) of the consumer.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.policy.timeout = Some(limit);
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, T, O, M, H: IntoHandler<S, T, O, M>> IntoHandler<S, T, O, Route<M>> for Route<H> {
+    type Handler = H::Handler;
+
+    fn into_handler(self, state: &S) -> H::Handler {
+        self.handler.into_handler(state)
+    }
+
+    fn policy(&self) -> Option<RoutePolicy> {
+        Some(self.handler.policy().unwrap_or_default().within(&self.policy))
+    }
+}
+
+impl<H> fmt::Debug for Route<H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RoutePolicy { retries, timeout } = &self.policy;
+        f.debug_struct("Route")
+            .field("retry_policy", retries)
+            .field("timeout", timeout)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A call that enforces its own timeout, and tells the consumer about its policy.
+struct WithPolicy<O>(Box<dyn Call<O>>, Arc<RoutePolicy>);
+
+impl<O: Send> Call<O> for WithPolicy<O> {
+    fn call<'a>(
+        &'a self,
+        context: Context,
+        envelope: Option<&'a Envelope>,
+    ) -> BoxFuture<'a, Result<O, HandlerError>> {
+        let Self(call, policy) = self;
+        context.record().note_route_policy(policy);
+        if policy.timeout.is_none() {
+            return call.call(context, envelope);
+        }
+        Box::pin(async move {
+            let context = context.child();
+            let has_inner_timeout = || context.record().route_timeout() != policy.timeout;
+            let start = || call.call(context.clone(), envelope);
+            guarded(start, policy.timeout, &**context.clock(), has_inner_timeout, || context.token().cancel())
+                .await
+        })
+    }
+}
+
+// JOINED: Chooses the route of a message from the program's rule and from the header `windlass-kind`.
+
+type Read = dyn Fn(&Message) -> Reading<'_> + Send + Sync;
+
+struct Rule {
+    read: Box<Read>,
+}
+
+enum Choice<'a> {
+    Route(usize),
+    /// A producer has set this kind, which has no route.
+    Unknown(Cow<'a, str>),
+    /// The reason why the message has no kind.
+    NoKind(BoxError),
+}
+
+impl Rule {
+    fn new(read: impl Fn(&Message) -> Reading<'_> + Send + Sync + 'static) -> Self {
+        Self { read: Box::new(read) }
+    }
+
+    #[inline]
+    fn read<'a>(&self, message: &'a Message) -> Reading<'a> {
+        (self.read)(message)
+    }
+
+    /// Returns true if the message has its kind from `with_kind` alone, and so is not in the format that the rule expects.
+    fn is_filled_in(&self, message: &Message) -> bool {
+        message.kind().is_some() && matches!(self.read(message), Reading::Missing(_))
+    }
+
+    #[inline]
+    fn choose<'a>(&self, routes: &Routes, message: &'a Message, reading: Reading<'a>) -> Choice<'a> {
+        let route = match &reading {
+            Reading::Kind(text) | Reading::Placeholder { text, .. } => routes.number(text),
+            Reading::Kinds(kinds) => kinds.iter().find_map(|kind| routes.number(kind)),
+            Reading::Missing(_) | Reading::Unreadable(_) => None,
+        };
+        route.map_or_else(|| Self::fill_in(routes, message, reading), Choice::Route)
+    }
+
+    /// Decides on a message for which the rule has found no route.
+    fn fill_in<'a>(routes: &Routes, message: &'a Message, reading: Reading<'a>) -> Choice<'a> {
+        match reading {
+            Reading::Kind(kind) => Choice::Unknown(kind),
+            Reading::Kinds(kinds) => Choice::Unknown(kinds.into_iter().next().unwrap_or_default().into()),
+            Reading::Placeholder { reason, .. } | Reading::Missing(reason) => {
+                let published = message.kind();
+                match (published.and_then(|kind| routes.number(kind)), published) {
+                    (Some(route), _) => Choice::Route(route),
+                    (None, None | Some("")) => Choice::NoKind(reason),
+                    (None, Some(kind)) => Choice::Unknown(kind.into()),
+                }
+            }
+            // The hidden kind may differ from `windlass-kind`, so that header can neither route nor delete the message.
+            Reading::Unreadable(reason) => Choice::NoKind(reason),
+        }
+    }
+}
+
+impl FindRoute for Rule {
+    fn find_route(&self, routes: &Routes, message: &Message) -> (usize, Option<Arc<str>>) {
+        match self.choose(routes, message, self.read(message)) {
+            Choice::Route(route) => (route, None),
+            Choice::Unknown(kind) => (Routes::OTHER, Some(cut_kind(&kind).into())),
+            Choice::NoKind(_) => (Routes::OTHER, None),
+        }
+    }
+}
+
+// JOINED: Takes the payload out of the envelope in which a producer has sent it.
+
+enum Envelope {
+    CloudEvent,
+    /// A JSON body with the payload at this path.
+    Field(String),
+}
+
+impl Envelope {
+    /// Returns a message whose body is the payload. `None` if the body is the payload already.
+    fn open(&self, message: &Message) -> Result<Option<Box<Message>>, BoxError> {
+        let path = match self {
+            Self::CloudEvent => return cloud_events::data(message),
+            Self::Field(_) if message.is_tombstone() => return Ok(None),
+            Self::Field(path) => path,
+        };
+        let json = json_of(message)?;
+        let payload = find(&json, path)?.ok_or_else(|| {
+            format!("the payload field `{path}` is missing or null; check `payload_field` on the router")
+        })?;
+        let opened =
+            message.clone().with_body(payload.get().to_owned()).with_content_type("application/json");
+        Ok(Some(Box::new(opened.with_content_encoding("identity"))))
     }
 }

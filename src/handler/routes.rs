@@ -7,14 +7,15 @@ use std::fmt;
 use std::num::NonZeroUsize;
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::time::Duration;
 
 #[cfg(feature = "json")]
 use rustc_hash::FxHashMap;
 
 use super::concurrency::Concurrency;
 use super::guard::caught;
-use super::route_policy::RoutePolicy;
 use crate::error::text::cut;
+use crate::handler::retry_policy::RetryPolicy;
 use crate::message::Message;
 
 /// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
@@ -147,5 +148,26 @@ pub(crate) fn cut_kind(kind: &str) -> &str {
 impl fmt::Debug for Routes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(&self.kinds).finish()
+    }
+}
+
+// JOINED: The settings with which one route of a router replaces those of its consumer.
+
+/// `None` leaves a setting to the consumer.
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "json"), allow(unreachable_pub))]
+pub struct RoutePolicy {
+    pub(crate) retries: Option<RetryPolicy>,
+    pub(crate) timeout: Option<Duration>,
+}
+
+#[cfg(feature = "json")]
+impl RoutePolicy {
+    /// Fills in what this route leaves open from the route that leads to its router.
+    pub(crate) fn within(&self, outer: &Self) -> Self {
+        Self {
+            retries: self.retries.clone().or_else(|| outer.retries.clone()),
+            timeout: self.timeout.or(outer.timeout),
+        }
     }
 }

@@ -7,7 +7,7 @@ use tower::buffer::error::{Closed, ServiceError};
 use tower::load_shed::error::Overloaded;
 use tower::timeout::error::Elapsed;
 
-use super::failure::{boxed, chain};
+use super::error::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
 use crate::error::warnings::{WarningLimit, limited_error};
 use crate::error::{BoxError, Chain, Escaped};

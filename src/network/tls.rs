@@ -5,13 +5,20 @@ mod errors;
 #[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 mod files;
 mod provider;
-mod verifier;
 
 use std::sync::{Arc, LazyLock};
 
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use x509_cert::Certificate;
+use x509_cert::der::{Decode, Encode};
 
 #[cfg(any(feature = "_socket", feature = "postgres", feature = "sqs"))]
 pub(crate) use errors::explain;
@@ -19,9 +26,9 @@ pub(crate) use errors::explain;
 pub(crate) use files::Encryption;
 
 use self::provider::provider;
-use self::verifier::Verifier;
 use super::connection::Verify;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::connection::Verify;
 
 /// The authorities of the system. They are read once, because they are in hundreds of files.
 static SYSTEM: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -90,4 +97,81 @@ pub(super) fn key_in(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
 
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "load certificates").with_message(text)
+}
+
+// JOINED: Checks the certificate of a server. Unlike the default of rustls, this accepts a pinned certificate.
+
+#[derive(Debug)]
+struct Verifier {
+    roots: RootCertStore,
+    /// Certificates that are accepted as they are. `openssl req -x509` marks its result as an authority and adds no
+    /// host name, so the usual checks would refuse it.
+    pinned: Vec<CertificateDer<'static>>,
+    verify: Verify,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// Reads a certificate. Unlike rustls, this also reads version 1, which older releases of `openssl x509` write.
+fn parse_certificate(certificate: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
+    Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        match self.verify {
+            Verify::None => {}
+            _ if self.pinned.iter().any(|pinned| pinned == certificate) => {
+                let end = parse_certificate(certificate)?.tbs_certificate().validity().not_after;
+                let not_after = UnixTime::since_unix_epoch(end.to_unix_duration());
+                if not_after < now {
+                    return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
+                }
+            }
+            verify => {
+                let (parsed, all) = (ParsedCertificate::try_from(certificate)?, self.algorithms.all);
+                verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
+                if verify != Verify::Ca {
+                    verify_server_name(&parsed, name)?;
+                }
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let key = match ParsedCertificate::try_from(certificate) {
+            Ok(parsed) => parsed.subject_public_key_info(),
+            Err(error) => {
+                let key =
+                    parse_certificate(certificate)?.tbs_certificate().subject_public_key_info().to_der();
+                key.map_err(|_| error)?.into()
+            }
+        };
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
 }

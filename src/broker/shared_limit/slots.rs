@@ -2,13 +2,13 @@
 //! argument.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::forecast::{Closure, Forecast};
-use super::refusal::{LimitObstacle, Refusal};
 use super::spacing::Spacing;
 use crate::broker::backend::shared_limit::{Grant, Refund, Reservation};
+use crate::clock::backoff::Backoff;
 use crate::clock::{after, earliest};
 
 /// The time after its grant at which any slot expires. So no call starts later than this after a pause, and consumers need
@@ -217,13 +217,258 @@ impl Slots {
     }
 }
 
+// JOINED: Decides whether a limit allows calls soon enough that messages are worth fetching for them.
+// JOINED:
+// JOINED: The broker counts a crash against each message that the process holds. So a message that waited here for hours could
+// JOINED: reach its delivery limit without a single call.
+
+/// What the last reply of a store says about the next calls. Only another reply changes it, because a pause can be extended.
+#[derive(Clone, Copy)]
+pub(super) enum Forecast {
+    /// The store has not replied yet.
+    Unknown,
+    Closed(Closure),
+    Open,
+}
+
+/// A pause or a used-up quota.
+#[derive(Clone, Copy)]
+pub(super) struct Closure {
+    pub(super) since: Instant,
+    pub(super) paused_until: Instant,
+    pub(super) check_at: Instant,
+}
+
+impl Forecast {
+    /// Returns the outlook that follows from a reply.
+    ///
+    /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message for
+    /// the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
+    pub(super) fn after(self, reply: &Reply) -> Self {
+        let now = reply.granted_at;
+        let paused_until = reply.local(reply.grant.paused_until);
+        // A process with a higher rate moves the next slot again and again. Only a request for calls can report that.
+        let has_rival = (1..reply.request.interval).contains(&reply.grant.last_interval);
+        let opens_at = match reply.local(reply.grant.first).checked_sub(RECHECK) {
+            Some(before_slot) if !self.is_open() && reply.calls() == 0 && !has_rival => {
+                before_slot.max(paused_until)
+            }
+            _ => paused_until,
+        };
+        if opens_at <= now {
+            return Self::Open;
+        }
+        let since = self.closure().map_or(now, |earlier| earlier.since);
+        Self::Closed(Closure { since, paused_until, check_at: opens_at.min(after(now, RECHECK)) })
+    }
+
+    pub(super) fn is_open(self) -> bool {
+        matches!(self, Self::Open)
+    }
+
+    pub(super) fn closure(self) -> Option<Closure> {
+        if let Self::Closed(closure) = self { Some(closure) } else { None }
+    }
+
+    /// Returns true if the store must be asked, even if no call waits.
+    pub(super) fn needs_check(self, now: Instant) -> bool {
+        match self {
+            Self::Unknown => true,
+            Self::Closed(closure) => closure.check_at <= now,
+            Self::Open => false,
+        }
+    }
+}
+
+// JOINED: Decides when to ask a store again that has granted too few slots, and tells why it has.
+
+/// The time before the next free slot at which a process asks again. It varies, so that the nearest one does not always win.
+const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);
+
+/// The longest time between two requests while calls wait. A pause can be ended meanwhile, or the next slot be lost.
+pub(super) const RECHECK: Duration = Duration::from_secs(10);
+
+/// The last of the replies in a row that have granted too few slots.
+pub(super) struct Refusal {
+    pub(super) ask_again_at: Instant,
+    /// The time of the last slot for this process, or of its first request.
+    since: Instant,
+    /// The next free slot, on the store's clock.
+    next_slot: i64,
+    /// The interval of a process with a higher rate that has taken a slot for which this one was waiting.
+    rival: Option<Duration>,
+}
+
+impl Refusal {
+    /// Returns `None` if the reply has all slots that were asked for.
+    pub(super) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
+        let Reply { request, grant, granted_at, .. } = *reply;
+        let lead = LEAD.delay(1, reply.refusal_seed?);
+        let next_slot = grant.first + i64::from(grant.spaced) * request.interval;
+        let paused_until = reply.local(grant.paused_until);
+        let ask_again_at = reply.local(next_slot).checked_sub(lead).unwrap_or(granted_at).max(paused_until);
+
+        // An earlier refusal says nothing if no call has waited since.
+        let earlier = earlier.filter(|earlier| {
+            reply.calls() == 0
+                && paused_until <= granted_at
+                && granted_at < after(earlier.ask_again_at, RECHECK)
+        });
+        let rival = earlier.as_ref().and_then(|earlier| {
+            if next_slot <= earlier.next_slot {
+                return earlier.rival;
+            }
+            let is_faster = (1..request.interval).contains(&grant.last_interval);
+            is_faster.then(|| Duration::from_micros(grant.last_interval.unsigned_abs()))
+        });
+        Some(Self {
+            ask_again_at: ask_again_at.min(after(granted_at, RECHECK)),
+            since: earlier.map_or(granted_at, |earlier| earlier.since),
+            next_slot,
+            rival,
+        })
+    }
+
+    pub(super) fn obstacle(&self, limit: &Arc<str>) -> Option<LimitObstacle> {
+        self.rival.map(|interval| LimitObstacle::Rival {
+            limit: Arc::clone(limit),
+            interval,
+            since: self.since,
+        })
+    }
+}
+
+/// The reason, other than its rate, why a limit grants no slot.
+pub(crate) enum LimitObstacle {
+    Pause {
+        limit: Arc<str>,
+        left: Duration,
+        since: Instant,
+    },
+    /// A process with a higher rate never leaves the gap that this one needs.
+    Rival {
+        limit: Arc<str>,
+        interval: Duration,
+        since: Instant,
+    },
+}
+
+impl fmt::Display for LimitObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pause { limit, left, .. } => {
+                write!(
+                    f,
+                    "the shared limit {limit:?} is paused for another {:.0} s",
+                    left.as_secs_f64().ceil()
+                )
+            }
+            Self::Rival { limit, interval, .. } => write!(
+                f,
+                "another client uses the shared limit {limit:?} at a higher rate (one call every {interval:.1?}), \
+                 and is taking all the permits; set the same rate in all clients"
+            ),
+        }
+    }
+}
+
+// JOINED: Combines the slots of all limits of a consumer. Does no I/O, and takes the time as an argument.
+
+/// The slots of each limit, in the order in which a call waits for them. It needs one of each at the same moment.
+///
+/// A limit is asked only for calls that the earlier ones allow, so a call that waits for a daily quota takes nothing from
+/// the other users of a limit for each second. A slot that expires meanwhile, or is left at a shutdown, is handed back. So
+/// each limit holds by itself, also its pause, and a daily quota is not used up by waiting.
+pub(crate) struct Permits {
+    limits: Vec<Slots>,
+    capacity: usize,
+}
+
+impl Permits {
+    pub(super) fn new(limits: Vec<Slots>) -> Self {
+        let capacity = limits.iter().map(|slots| slots.spacing.capacity()).fold(usize::MAX, usize::min);
+        Self { limits, capacity }
+    }
+
+    /// Returns the largest number of calls for which slots are worth holding.
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// Returns true until each store has shown that its limit allows calls soon.
+    pub(crate) fn is_closed(&self) -> bool {
+        !self.limits.iter().all(|slots| slots.outlook.is_open())
+    }
+
+    pub(crate) fn allows_start(&self, now: Instant) -> bool {
+        self.limits.iter().all(|slots| slots.due(now) > 0)
+    }
+
+    /// Returns true if a store should be asked now, for this number of waiting calls.
+    pub(crate) fn needs_request(&self, calls: usize, now: Instant) -> bool {
+        (0..self.limits.len()).any(|limit| self.wanted(limit, calls, now).is_some())
+    }
+
+    /// Returns the number of slots to ask a store for. It is 0 if the request only hands back expired ones, or checks
+    /// whether the limit is still closed.
+    fn wanted(&self, limit: usize, calls: usize, now: Instant) -> Option<usize> {
+        let (slots, missing) = (&self.limits[limit], self.missing(limit, calls, now));
+        (missing > 0 || slots.has_expired(now) || slots.outlook.needs_check(now)).then_some(missing)
+    }
+
+    fn missing(&self, limit: usize, calls: usize, now: Instant) -> usize {
+        let (earlier, rest) = self.limits.split_at(limit);
+        let Some((slots, later)) = rest.split_first() else { return 0 };
+        let waits_for_later =
+            later.iter().any(|slots| slots.held(now) == 0 && slots.ask_again_at(now).is_some());
+        if waits_for_later || slots.ask_again_at(now).is_some() {
+            return 0;
+        }
+        let allowed = earlier.iter().map(|slots| slots.due(now)).fold(self.capacity, usize::min);
+        calls.min(allowed).saturating_sub(slots.held(now))
+    }
+
+    /// Returns the next time at which an answer can change by itself.
+    pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.limits.iter().filter_map(|slots| slots.deadline(now)).min()
+    }
+
+    pub(crate) fn obstacle(&self, now: Instant) -> Option<LimitObstacle> {
+        self.limits.iter().find_map(|slots| slots.obstacle(now))
+    }
+
+    /// Returns the request for the limit with this index, if one is needed.
+    pub(crate) fn request(&mut self, limit: usize, calls: usize, now: Instant) -> Option<Reservation> {
+        let wanted = self.wanted(limit, calls, now)?;
+        Some(self.limits[limit].request(wanted, now))
+    }
+
+    /// Returns the request that hands back the unused slots of the limit with this index, if there are any.
+    pub(crate) fn hand_back(&mut self, limit: usize, now: Instant) -> Option<Reservation> {
+        self.limits[limit].hand_back(now)
+    }
+
+    pub(crate) fn add(&mut self, limit: usize, reply: &Reply) {
+        self.limits[limit].add(reply);
+    }
+
+    pub(crate) fn start(&mut self, now: Instant) {
+        self.limits.iter_mut().for_each(|slots| slots.start(now));
+    }
+
+    /// Takes back a start that has not called the handler.
+    pub(crate) fn undo_start(&mut self) {
+        self.limits.iter_mut().for_each(Slots::undo_start);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::super::store_clock::StoreClock;
     use super::{Reply, Slots, Spacing};
     use crate::broker::backend::shared_limit::Schedule;
+    use crate::broker::shared_limit::StoreClock;
     use crate::clock::{Clock, SystemClock};
 
     const MILLISECOND: Duration = Duration::from_millis(1);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 
-use super::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology, spelling};
+use super::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
@@ -45,7 +45,7 @@ fn check_exchange(exchange: &ExchangeSpec) -> Result<()> {
     }
     check_length(exchange, "a type", &exchange.kind)?;
     check_arguments(exchange, &exchange.arguments)?;
-    check_spelling(exchange, &exchange.arguments, spelling::of_exchange)
+    check_spelling(exchange, &exchange.arguments, suggest_exchange_argument)
 }
 
 fn check_queue(queue: &QueueSpec) -> Result<()> {
@@ -64,7 +64,7 @@ fn check_queue(queue: &QueueSpec) -> Result<()> {
         return Err(invalid(queue, text));
     }
     check_arguments(queue, &queue.arguments)?;
-    check_spelling(queue, &queue.arguments, spelling::of_queue)
+    check_spelling(queue, &queue.arguments, suggest_queue_argument)
 }
 
 fn check_binding(binding: &BindingSpec) -> Result<()> {
@@ -78,7 +78,7 @@ fn check_binding(binding: &BindingSpec) -> Result<()> {
         return Err(invalid(binding, "has a NUL character in its key; remove that character"));
     }
     check_arguments(binding, &binding.arguments)?;
-    check_spelling(binding, &binding.arguments, spelling::of_binding)
+    check_spelling(binding, &binding.arguments, suggest_binding_argument)
 }
 
 fn check_duplicates<T: PartialEq + Display>(objects: &[T], name: fn(&T) -> &str) -> Result<()> {
@@ -169,5 +169,104 @@ fn describe(value: Option<&HeaderValue>) -> String {
         None => "not set".to_owned(),
         Some(HeaderValue::Text(text)) => format!("{text:?}"),
         Some(other) => other.to_text().map_or_else(|| "null".to_owned(), String::from),
+    }
+}
+
+// JOINED: Recognizes misspelt arguments. RabbitMQ ignores a name that it does not know, so the setting would silently be missing.
+// JOINED:
+// JOINED: Any other unknown name is allowed, because plugins and other brokers have their own.
+
+/// The arguments of the queue types of RabbitMQ 3.10 to 4.4.
+const QUEUE_ARGUMENTS: &[&str] = &[
+    "x-consumer-disconnected-timeout",
+    "x-consumer-timeout",
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-dead-letter-strategy",
+    "x-delayed-retry-max",
+    "x-delayed-retry-min",
+    "x-delayed-retry-type",
+    "x-delivery-limit",
+    "x-expires",
+    "x-initial-cluster-size",
+    "x-max-age",
+    "x-max-in-memory-bytes",
+    "x-max-in-memory-length",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-max-priority",
+    "x-member-placement-tag",
+    "x-message-ttl",
+    "x-overflow",
+    "x-queue-leader-locator",
+    "x-queue-master-locator",
+    "x-queue-mode",
+    "x-queue-type",
+    "x-queue-version",
+    "x-quorum-initial-group-size",
+    "x-single-active-consumer",
+    "x-stream-filter-size-bytes",
+    "x-stream-initial-offset",
+    "x-stream-max-segment-size-bytes",
+];
+
+/// LavinMQ documents `x-alternate-exchange`, so it is no misspelling, although RabbitMQ ignores it.
+const EXCHANGE_ARGUMENTS: &[&str] =
+    &["alternate-exchange", "x-alternate-exchange", "hash-header", "hash-property", "x-delayed-type"];
+
+/// Returns the queue argument of which `name` is a misspelling.
+pub(super) fn suggest_queue_argument(name: &str) -> Option<&'static str> {
+    match &*letters(name) {
+        b"dlx" => Some("x-dead-letter-exchange"),
+        b"deadletterkey" => Some("x-dead-letter-routing-key"),
+        b"priority" => Some("x-max-priority"),
+        b"ttl" => Some("x-message-ttl"),
+        _ => nearest(name, QUEUE_ARGUMENTS),
+    }
+}
+
+/// Returns the exchange argument of which `name` is a misspelling.
+pub(super) fn suggest_exchange_argument(name: &str) -> Option<&'static str> {
+    nearest(name, EXCHANGE_ARGUMENTS)
+}
+
+/// Returns `x-match` for a misspelling of it. The other arguments of a binding are headers, which can have any name.
+pub(super) fn suggest_binding_argument(name: &str) -> Option<&'static str> {
+    (name != "x-match" && name.replace('_', "-").eq_ignore_ascii_case("x-match")).then_some("x-match")
+}
+
+fn nearest(name: &str, known: &[&'static str]) -> Option<&'static str> {
+    if known.contains(&name) {
+        return None;
+    }
+    let written = letters(name);
+    known.iter().copied().find(|right| is_within_one_typo(&written, &letters(right)))
+}
+
+/// Returns a name without case, separators and the prefix `x`.
+fn letters(name: &str) -> Vec<u8> {
+    let bytes = name.bytes().filter(|byte| !b"-_. ".contains(byte)).map(|byte| byte.to_ascii_lowercase());
+    bytes.skip_while(|byte| *byte == b'x').collect()
+}
+
+/// Returns true if at most one letter is added, missing, wrong, or swapped with the next.
+fn is_within_one_typo(left: &[u8], right: &[u8]) -> bool {
+    match (left, right) {
+        ([a, left @ ..], [b, right @ ..]) if a == b => is_within_one_typo(left, right),
+        ([left @ .., a], [right @ .., b]) if a == b => is_within_one_typo(left, right),
+        ([a, b], [c, d]) => a == d && b == c,
+        _ => left.len() <= 1 && right.len() <= 1,
+    }
+}
+
+#[test]
+fn each_queue_argument_is_accepted_and_suggested_for_its_own_misspellings() {
+    for right in QUEUE_ARGUMENTS {
+        assert_eq!(suggest_queue_argument(right), None);
+        for wrong in
+            [right[2..].to_owned(), right.replace('-', "_"), right.to_uppercase(), format!("{right}s")]
+        {
+            assert_eq!(suggest_queue_argument(&wrong), Some(*right), "{wrong}");
+        }
     }
 }

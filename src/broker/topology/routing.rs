@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::{BindingSpec, Destination, ExchangeSpec, QueueSpec, pattern};
+use super::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 use crate::message::{HeaderValue, Headers};
 
 /// The argument of a binding that says how a headers exchange compares the others.
@@ -70,7 +70,7 @@ pub(crate) fn follow(routes: &impl Routes, exchange: &str, key: &str, headers: &
 pub(crate) fn matches(routes: &impl Routes, binding: &BindingSpec, key: &str, headers: &Headers) -> bool {
     match kind_of(routes, &binding.source) {
         "direct" => binding.key == key,
-        "topic" => pattern::matches(&binding.key, key),
+        "topic" => matches_pattern(&binding.key, key),
         "headers" => matches_headers(&binding.arguments, headers),
         _ => true,
     }
@@ -120,5 +120,37 @@ pub(crate) fn is_same_value(left: &HeaderValue, right: &HeaderValue) -> bool {
         _ if left.as_i64().is_some() => left.as_i64() == right.as_i64(),
         _ if left.as_bytes().is_some() => left.as_bytes() == right.as_bytes(),
         _ => left == right,
+    }
+}
+
+// JOINED: Matches a routing key against the pattern of a topic binding.
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split('.').filter(|_| !text.is_empty())
+}
+
+pub(crate) fn matches_pattern(pattern: &str, key: &str) -> bool {
+    let key: Vec<_> = words(key).collect();
+    // The numbers of words that the pattern can have matched so far, in ascending order.
+    let matched = words(pattern).fold(vec![0], |matched, part| match (part, matched.first()) {
+        ("#", Some(&fewest)) => (fewest..=key.len()).collect(),
+        _ => {
+            let fits = |count: &usize| key.get(*count).is_some_and(|word| part == "*" || part == *word);
+            matched.into_iter().filter(fits).map(|count| count + 1).collect()
+        }
+    });
+    matched.contains(&key.len())
+}
+
+#[test]
+fn a_star_matches_one_word_and_a_hash_any_number() {
+    for (pattern, key) in
+        [("a.*", "a.b"), ("a.#", "a"), ("#.c.#.e", "a.c.c.e"), ("#", ""), ("", ""), ("a.*", "a.")]
+    {
+        assert!(matches_pattern(pattern, key), "{pattern} {key}");
+    }
+    for (pattern, key) in [("a.*", "a"), ("a.*", "a.b.c"), ("*", ""), ("a*", "ab"), ("b.#", "a.b"), ("", "a")]
+    {
+        assert!(!matches_pattern(pattern, key), "{pattern} {key}");
     }
 }

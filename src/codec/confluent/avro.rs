@@ -4,15 +4,12 @@
 
 mod decimal;
 mod float;
-mod input;
 mod json;
 mod logical;
 mod mismatch;
 mod reader;
 mod serializer;
-mod text;
 mod types;
-mod union;
 mod value;
 mod writer;
 
@@ -25,18 +22,18 @@ use serde::de::value::UnitDeserializer;
 
 use self::mismatch::Mismatch;
 use self::types::Kind;
-pub(super) use self::types::Types;
 use self::value::Value;
 use super::cache::Cache;
-use super::client::Client;
+use super::client::{Client, SchemaRegistry};
 use super::frame::{self, Frame};
-use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered};
 use super::varint;
 use crate::codec::Codec;
 use crate::codec::optional::tombstone;
 use crate::error::{BoxError, Result};
 use crate::message::Message;
+
+pub(super) use self::types::Types;
 
 /// Avro with a schema in a [`SchemaRegistry`], with serde. Needs the feature `confluent-avro`.
 ///

@@ -11,9 +11,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::{Client, SchemaRegistry};
 use super::frame::{self, Frame};
-use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered, Schema};
 use crate::codec::field_path::find_field;
 use crate::codec::json::decode as decode_json;

@@ -7,9 +7,8 @@ use serde_json::value::RawValue;
 
 use super::avro::{self, Types};
 use super::cache::Cache;
-use super::client::Client;
+use super::client::{Client, SchemaRegistry};
 use super::frame::{self, Frame};
-use super::registry::SchemaRegistry;
 use super::schema::Schema;
 use crate::error::Result;
 use crate::message::Message;

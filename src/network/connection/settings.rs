@@ -4,8 +4,6 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
-use super::compression::Compression;
-use super::tls::{Tls, Verify};
 use crate::error::{Error, ErrorKind, Fix, Result};
 
 /// The settings of a connection to any broker. The other fields override parts of `url`.
@@ -233,6 +231,114 @@ pub(crate) fn with_prefix(
     let mut ours: Vec<_> = ours.filter(|(name, value)| !is_of_kubernetes(name, value)).collect();
     ours.sort();
     ours
+}
+
+// JOINED: The setting that compresses published payloads.
+
+/// The algorithm with which a broker [compresses new payloads](crate::guide::reference::connecting#compression).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "lowercase"))]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub enum Compression {
+    /// Publishes each body as it is.
+    #[default]
+    None,
+    /// gzip, which clients in all languages can read. Needs the feature `gzip`.
+    Gzip,
+    /// deflate with the header of zlib, as in HTTP. Needs the feature `gzip`.
+    Deflate,
+    /// zstd, which is about as small as gzip, and much faster. Needs the feature `zstd`.
+    Zstd,
+    /// lz4, in the format of the codec `Lz4`. Needs the feature `lz4`.
+    Lz4,
+}
+
+impl Compression {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let all = [Self::None, Self::Gzip, Self::Deflate, Self::Zstd, Self::Lz4];
+        all.into_iter().find(|compression| name.trim().eq_ignore_ascii_case(compression.name()))
+    }
+
+    /// Returns the value of the setting, which is also the content encoding.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Gzip => "gzip",
+            Self::Deflate => "deflate",
+            Self::Zstd => "zstd",
+            Self::Lz4 => "lz4",
+        }
+    }
+
+    /// Returns an error if the feature of this algorithm is off.
+    pub(crate) fn check(self) -> Result<()> {
+        let feature = match self {
+            Self::Gzip | Self::Deflate if !cfg!(feature = "gzip") => "gzip",
+            Self::Zstd if !cfg!(feature = "zstd") => "zstd",
+            Self::Lz4 if !cfg!(feature = "lz4") => "lz4",
+            _ => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Invalid, "open").with_message(format!(
+            "this build does not support `payload_compression={}`; enable the `{feature}` feature of \
+             windlass",
+            self.name()
+        )))
+    }
+}
+
+// JOINED: The settings of an encrypted connection.
+
+/// Certificates for an encrypted connection. The files are read again at each connect.
+///
+/// By default, the certificate of the broker is checked against the authorities of the system and `ca_file`.
+///
+/// Kafka differs. There, `ca_file` replaces the authorities of the system, and does not turn off the check of the host
+/// name. A running client reads the files again only after a refusal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Tls {
+    /// A PEM file with further certificate authorities. If it has the certificate of the broker itself, that
+    /// certificate is accepted for any host name until it expires.
+    pub ca_file: Option<PathBuf>,
+    /// A PEM file with the certificate of this client. Needs `key_file`.
+    pub certificate_file: Option<PathBuf>,
+    /// A PEM file with the private key of this client, not encrypted.
+    pub key_file: Option<PathBuf>,
+    /// The name in the certificate of the broker, if it is not the host. Kafka and SQS refuse this setting.
+    pub server_name: Option<String>,
+    /// The checks of the broker's certificate. Default: `full`.
+    pub verify: Option<Verify>,
+}
+
+/// The checks of the broker's certificate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "lowercase"))]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub enum Verify {
+    /// Checks the authority and the host name.
+    #[default]
+    Full,
+    /// Checks only that an authority in `ca_file` has signed the certificate.
+    Ca,
+    /// Accepts any certificate. An attacker on the network can then read the password and the messages.
+    None,
+}
+
+impl Tls {
+    /// Fills the fields that are not set from `defaults`.
+    pub(crate) fn or(self, defaults: Self) -> Self {
+        Self {
+            ca_file: self.ca_file.or(defaults.ca_file),
+            certificate_file: self.certificate_file.or(defaults.certificate_file),
+            key_file: self.key_file.or(defaults.key_file),
+            server_name: self.server_name.or(defaults.server_name),
+            verify: self.verify.or(defaults.verify),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::destination::Destination;
+use super::Destination;
 use crate::broker::Broker;
 use crate::clock::backoff::Backoff;
 use crate::codec::Raw;

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
-use super::input::{Input, Times};
 use super::mismatch::Mismatch;
+use super::reader::{Input, Times};
 use super::types::Types;
 
 /// The limit for the text. Each item of an array repeats the names of its fields, so a small body can grow a lot.

@@ -8,18 +8,17 @@ use std::slice;
 
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, IntoDeserializer,
+    MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 use uuid::Uuid;
 
 use super::decimal::Decimal;
 use super::float;
-use super::input::{Input, Times, count_empty};
 use super::logical::Logical;
 use super::mismatch::Mismatch;
-use super::text::{Byte, Key};
 use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
+use crate::codec::confluent::varint;
 
 type Result<T> = std::result::Result<T, Mismatch>;
 type Variants = &'static [&'static str];
@@ -541,5 +540,200 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
 
     fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value> {
         self.reader.plain(visitor)
+    }
+}
+
+// JOINED: The rest of a body that is being read, with its numbers, lengths and limits.
+
+/// The limit for items without bytes, such as `null`, in the arrays of one body. Its size limits all other items.
+const MAX_EMPTY_ITEMS: usize = 65_536;
+
+/// The further fields without bytes that a body may have for each of its bytes.
+const EMPTY_FIELDS_PER_BYTE: usize = 8;
+
+/// The limit for the texts of the decimals in one body. A decimal of 2 bytes can have 257 as text.
+const MAX_DECIMAL_MIB: usize = 128;
+
+/// The form of dates and times for a type that does not ask for one.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Times {
+    Numbers,
+    /// ISO 8601, or the number if it is out of range.
+    Text,
+}
+
+pub(super) struct Input<'a> {
+    pub(super) types: &'a Types,
+    pub(super) bytes: &'a [u8],
+    /// The numbers of items and of fields without bytes that may still follow.
+    pub(super) empty_items: usize,
+    pub(super) empty_fields: usize,
+    /// The bytes that the decimals so far have as text.
+    decimal_bytes: usize,
+    pub(super) times: Times,
+    /// True once a type has got a date, a time, a decimal or a UUID without asking for a form.
+    pub(super) has_used_default_form: bool,
+}
+
+pub(super) fn count_empty(left: &mut usize) -> Result<()> {
+    let too_many = || {
+        Mismatch::new(format_args!(
+            "the record exceeds the limit of {MAX_EMPTY_ITEMS} empty items, such as `null` in an array; \
+             check the producer"
+        ))
+    };
+    *left = left.checked_sub(1).ok_or_else(too_many)?;
+    Ok(())
+}
+
+impl<'a> Input<'a> {
+    pub(super) fn new(types: &'a Types, bytes: &'a [u8], times: Times) -> Self {
+        let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
+        Self {
+            types,
+            bytes,
+            empty_items: MAX_EMPTY_ITEMS,
+            empty_fields,
+            decimal_bytes: 0,
+            times,
+            has_used_default_form: false,
+        }
+    }
+
+    pub(super) fn count_decimal(&mut self, text: &str) -> Result<()> {
+        self.decimal_bytes += text.len();
+        if self.decimal_bytes <= MAX_DECIMAL_MIB << 20 {
+            return Ok(());
+        }
+        Err(Mismatch::new(format_args!(
+            "the record's decimals need more than {MAX_DECIMAL_MIB} MiB as text; read them unconverted, as \
+             `Vec<u8>` in a plain struct"
+        )))
+    }
+
+    pub(super) fn long(&mut self) -> Result<i64> {
+        varint::read(&mut self.bytes).ok_or_else(|| {
+            Mismatch::new("the body is corrupt: a number is incomplete or too long; check the producer")
+        })
+    }
+
+    pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
+        let index = self.long()?;
+        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
+        choice.ok_or_else(|| {
+            Mismatch::new(format_args!(
+                "the {what} index {index} is out of range for this schema; check the producer"
+            ))
+        })
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
+        let left = self.bytes.len();
+        let taken = self.bytes.split_off(..length);
+        taken.ok_or_else(|| {
+            Mismatch::new(format_args!(
+                "the body is truncated or corrupt: a value needs {length} bytes, but only {left} are left; \
+                 check the producer"
+            ))
+        })
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(Mismatch::new)
+    }
+
+    pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
+        let length = self.long()?.try_into().map_err(|_| {
+            Mismatch::new("the body is corrupt: a length is out of range; check the producer")
+        })?;
+        self.take(length)
+    }
+
+    pub(super) fn text(&mut self) -> Result<&'a str> {
+        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8; check the producer"))
+    }
+}
+
+// JOINED: Reads a string as another type: the key of a map as an integer or a boolean, and a text as its bytes.
+
+pub(super) struct Key<'a>(pub(super) &'a str);
+
+macro_rules! parse {
+    ($($method:ident => $visit:ident($of:ty),)+) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            // "01" stays a string, because it would replace the entry of "1".
+            match self.0.parse::<$of>() {
+                Ok(key) if key.to_string() == self.0 => visitor.$visit(key),
+                _ => visitor.visit_str(self.0),
+            }
+        }
+    )+};
+}
+
+impl<'de> Deserializer<'de> for Key<'_> {
+    type Error = Mismatch;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_str(self.0)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        visitor.visit_enum(StrDeserializer::new(self.0))
+    }
+
+    parse! {
+        deserialize_bool => visit_bool(bool),
+        deserialize_i8 => visit_i8(i8),
+        deserialize_i16 => visit_i16(i16),
+        deserialize_i32 => visit_i32(i32),
+        deserialize_i64 => visit_i64(i64),
+        deserialize_i128 => visit_i128(i128),
+        deserialize_u8 => visit_u8(u8),
+        deserialize_u16 => visit_u16(u16),
+        deserialize_u32 => visit_u32(u32),
+        deserialize_u64 => visit_u64(u64),
+        deserialize_u128 => visit_u128(u128),
+    }
+
+    serde::forward_to_deserialize_any!(f32 f64 char str string bytes byte_buf unit unit_struct seq tuple);
+    serde::forward_to_deserialize_any!(tuple_struct map struct identifier ignored_any);
+}
+
+/// A byte of a text. It is only a `u8`, because "12" would otherwise be read into a `Vec<i64>` as `[49, 50]`.
+pub(super) struct Byte(pub(super) u8);
+
+impl<'de> Deserializer<'de> for Byte {
+    type Error = Mismatch;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        Err(Mismatch::invalid_type(Unexpected::Other("a byte of a string"), &visitor))
+    }
+
+    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_u8(self.0)
+    }
+
+    serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit);
+    serde::forward_to_deserialize_any!(unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any);
+}
+
+impl IntoDeserializer<'_, Mismatch> for Byte {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
     }
 }

@@ -8,7 +8,7 @@ use crate::codec::compression::{LZ4_MAGIC, stream};
 use crate::error::BoxError;
 
 /// Stops after `max_bytes`, because a frame need not state its length. The decoder also has about 12 MiB of buffers at most.
-pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
+pub(in crate::codec) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
     if !body.starts_with(LZ4_MAGIC) {
         return Err("the body is not an lz4 frame; check the content encoding".into());
     }
