@@ -48,8 +48,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
         self.sleep_until(after(self.now(), duration))
     }
 
-    /// Waits like [`sleep`](Self::sleep), for the time limit of other work. The caller still waits for that work, so
-    /// the clock of a test does not take it for asleep.
+    /// Waits like [`sleep`](Self::sleep), as the timeout of other work. The caller still waits for that work, so a
+    /// controlled clock does not count it as asleep.
     #[doc(hidden)]
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.sleep(duration)

@@ -136,18 +136,22 @@ impl fmt::Display for ErrorKind {
 #[derive(Clone)]
 pub struct Error(Box<Repr>);
 
+/// The fields of an [`Error`]. They are boxed to keep each `Result` small.
 #[derive(Clone)]
 struct Repr {
     kind: ErrorKind,
     transient: bool,
+    /// See [`Error::for_missing_permission`].
     lacks_permission: bool,
+    /// See [`Error::is_unreachable`].
     is_unreachable: bool,
     #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
     needs_repair: bool,
+    /// The delay by which a message is postponed, if the service behind its codec is down.
     outage_delay: Option<Duration>,
     operation: &'static str,
     message: Option<String>,
-    /// The fix with which `message` ends, and the place at which its words start.
+    /// The fix with which `message` ends, and the byte offset at which its text starts.
     fix: Option<(Fix, usize)>,
     context: Vec<(&'static str, String)>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -314,10 +318,7 @@ impl Error {
     pub fn operation(&self) -> &'static str {
         self.0.operation
     }
-}
 
-/// The parts of the text.
-impl Error {
     /// Writes what [`Chain`] prints after the operation and the kind.
     pub(crate) fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_explanation(f)?;
@@ -385,10 +386,10 @@ fn write_causes(error: &dyn StdError, f: &mut fmt::Formatter<'_>) -> fmt::Result
     Ok(())
 }
 
-// JOINED: The fixes that a program and a user of the CLI carry out in different ways.
-
-/// The advice at the end of an error. Public only for the CLI, which has its own words for each.
+/// The advice at the end of an error, where a program and a user of the CLI must do different things. Public only for the
+/// CLI, which has its own words for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
 #[allow(missing_docs)] // `in_code` has the words
 pub enum Fix {
     CreateQueue,

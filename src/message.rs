@@ -28,14 +28,14 @@ pub use trace::TraceParent;
 pub use trace::{Propagation, RawContext};
 
 pub(crate) use amqp::{DIRECT_REPLY_TO, is_reply_address, split_reply_address};
-pub(crate) use id::Digest;
-pub(crate) use id::Identity;
-pub(crate) use id::RandomIds;
+pub(crate) use id::{Digest, Identity, RandomIds};
 pub(crate) use recent::RecentMessages;
-pub(crate) use scheduling::PriorityScale;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use scheduling::limit_deadline;
-pub(crate) use scheduling::{cannot_expire, refuse_expiration, withheld_expiration};
+pub(crate) use scheduling::{PriorityScale, cannot_expire, refuse_expiration, withheld_expiration};
+
+/// The length at which the last error is cut. A retry must fit wherever a dead letter does.
+const MAX_ERROR_CHARACTERS: usize = 250;
 
 /// A message: its id, body, headers and properties, and how it was delivered.
 ///
@@ -64,8 +64,8 @@ pub struct Message {
     crash_facts: CrashFacts,
     /// See [`returns`](Self::returns).
     returns: Option<u8>,
-    /// True if the memory broker has put the message back.
-    was_put_back: bool,
+    /// True if the memory broker has requeued the message.
+    was_requeued: bool,
     /// True if the program has called [`with_priority`](Self::with_priority), and so does not only pass a priority on.
     has_own_priority: bool,
     id_origin: IdOrigin,
@@ -73,7 +73,8 @@ pub struct Message {
     is_before_forward: bool,
 }
 
-/// The part of a message that its publisher sets.
+/// The part of a message that its publisher sets. Clones share it until one is changed. The other fields of [`Message`]
+/// describe one delivery, and [`Message::as_sent`] resets them.
 #[derive(Debug, Clone)]
 struct Content {
     id: Id,
@@ -97,6 +98,17 @@ struct Content {
     is_transient: bool,
     last_error: Option<Box<str>>,
     jitter_seed: JitterSeed,
+}
+
+/// The facts that a source adds to the broker's count of unsettled deliveries. They hold for one delivery.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CrashFacts {
+    /// The connections that the source has lost recently. Each can have ended one delivery of this message.
+    pub(crate) lost_connections: u16,
+    /// True if a crash may have ended an earlier delivery, and the queue cannot count that.
+    pub(crate) is_uncounted: bool,
+    /// True if the source has prefetched a [prime suspect](Message::is_prime_suspect) behind this message.
+    pub(crate) precedes_prime_suspect: bool,
 }
 
 impl Message {
@@ -123,6 +135,22 @@ impl Message {
 
     /// The headers in which a copy has the `expiration`, the `user_id` and the `cluster_id` of its original on RabbitMQ.
     pub(crate) const WITHHELD: [&str; 3] = [Self::EXPIRATION, "windlass-user-id", "windlass-cluster-id"];
+
+    /// The number of crashes from which a message may be killing the process.
+    pub(crate) const SUSPICIOUS: u32 = 10;
+
+    /// The number of crashes from which each further one must be the message's own, because a few more dead-letter it.
+    pub(crate) const PRIME_SUSPECT: u32 = 15;
+
+    /// The code of the cause with which a stream requeues or postpones a dropped message.
+    pub(crate) const DROPPED: &str = "dropped";
+
+    /// The header with the [last error](Self::last_error) of a stored retry. Only brokers that list delayed messages store
+    /// it, and neither a handler nor a listing sees it as a header.
+    pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+
+    /// The header with the time at which a retry is due that a consumer has returned to its queue, in Unix milliseconds.
+    const RETRY_AT: &str = "windlass-retry-at";
 
     /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {
@@ -160,7 +188,7 @@ impl Message {
             unsettled_deliveries: 0,
             crash_facts: CrashFacts::default(),
             returns: None,
-            was_put_back: false,
+            was_requeued: false,
             has_own_priority: false,
             id_origin: IdOrigin::Stored,
             is_before_forward: false,
@@ -284,7 +312,7 @@ impl Message {
     }
 
     /// Returns true if the routing key is not the name of `queue`. On RabbitMQ, a copy then reaches that queue on a second
-    /// way, and only copies on the same way keep their order.
+    /// path, and only copies on the same path keep their order.
     pub(crate) fn has_own_key_in(&self, queue: &str) -> bool {
         self.route().is_some_and(|route| route.key != queue)
     }
@@ -451,7 +479,7 @@ impl Message {
             unsettled_deliveries: 0,
             crash_facts: CrashFacts::default(),
             returns: None,
-            was_put_back: false,
+            was_requeued: false,
             has_own_priority: false,
             id_origin: IdOrigin::Stored,
             is_before_forward: false,
@@ -462,42 +490,20 @@ impl Message {
         sent.edit(|content| (content.is_copy, content.is_edited, content.last_error) = (false, false, None))
     }
 
+    /// Marks the message of a handler whose output is published after it returns. An inbox refuses such a message.
+    pub(crate) fn before_forward(self) -> Self {
+        Self { is_before_forward: true, ..self }
+    }
+
+    pub(crate) fn is_before_forward(&self) -> bool {
+        self.is_before_forward
+    }
+
+    /// Changes the content. Copies it first if a clone shares it.
     fn edit(mut self, change: impl FnOnce(&mut Content)) -> Self {
         change(Arc::make_mut(&mut self.content));
         self
     }
-}
-
-/// Leaves out the body and the header values, because they are private data and `Debug` output ends up in logs.
-impl fmt::Debug for Message {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Message")
-            .field("id", &self.id())
-            .field("bytes", &self.body().len())
-            .field("headers", &self.headers().names().collect::<Vec<_>>())
-            .field("attempt", &self.attempt)
-            .finish_non_exhaustive()
-    }
-}
-
-// JOINED: The facts that a source adds to the broker's count of unsettled deliveries. They hold for one delivery.
-
-#[derive(Clone, Copy, Default)]
-pub(crate) struct CrashFacts {
-    /// The connections that the source has lost recently. Each can have ended one delivery of this message.
-    pub(crate) lost_connections: u16,
-    /// True if a crash may have ended an earlier delivery, and the queue cannot count that.
-    pub(crate) is_uncounted: bool,
-    /// True if the source has prefetched a [prime suspect](Message::is_prime_suspect) behind this message.
-    pub(crate) precedes_prime_suspect: bool,
-}
-
-impl Message {
-    /// The number of crashes from which a message may be killing the process.
-    pub(crate) const SUSPICIOUS: u32 = 10;
-
-    /// The number of crashes from which each further one must be the message's own, because a few more dead-letter it.
-    pub(crate) const PRIME_SUSPECT: u32 = 15;
 
     pub(crate) fn crash_facts(&self) -> CrashFacts {
         self.crash_facts
@@ -515,16 +521,6 @@ impl Message {
     pub(crate) fn is_prime_suspect(&self) -> bool {
         self.crashes() >= Self::PRIME_SUSPECT
     }
-}
-
-// JOINED: Shows whether a message has returned to its queue before, so that a loop does not end at it for ever.
-// JOINED:
-// JOINED: RabbitMQ and BullMQ know that by themselves. On PostgreSQL, SQLite and Redis, the requeue of a dropped message stores
-// JOINED: `dropped` as its [last error](Message::last_error), which earlier versions know, too.
-
-impl Message {
-    /// The code of the cause with which a stream requeues or postpones a dropped message.
-    pub(crate) const DROPPED: &str = "dropped";
 
     /// Returns true for a retry, and for a message that the broker is known to have delivered before.
     ///
@@ -538,11 +534,12 @@ impl Message {
 
     /// Returns true if the broker is known to have delivered this attempt before.
     pub(crate) fn has_returned(&self) -> bool {
-        self.unsettled_deliveries > 0 || self.was_put_back || self.returns() > Some(0)
+        self.unsettled_deliveries > 0 || self.was_requeued || self.returns() > Some(0)
     }
 
+    /// Marks a message that the memory broker requeues, so that it counts as [redelivered](Self::redelivered).
     pub(crate) fn put_back(self) -> Self {
-        Self { was_put_back: true, ..self }
+        Self { was_requeued: true, ..self }
     }
 
     /// Returns the number of earlier deliveries that a quorum queue shows from RabbitMQ 4.3 on, or 0.
@@ -551,6 +548,10 @@ impl Message {
     }
 
     /// Returns the number of earlier returns, as far as they are known. `None` if the broker shows none at all.
+    ///
+    /// A return is a requeue. Knowing of it keeps a loop from ending at the same message for ever. RabbitMQ and BullMQ
+    /// record it by themselves. On PostgreSQL, SQLite and Redis, the requeue of a dropped message stores `dropped` as its
+    /// [last error](Self::last_error), which earlier versions know, too.
     pub(crate) fn returns(&self) -> Option<u32> {
         let is_marked = self.last_error().is_some_and(|error| error.split(':').next() == Some(Self::DROPPED));
         self.returns.map(|counted| counted.max(is_marked.into()).into())
@@ -561,16 +562,13 @@ impl Message {
         Self { returns: Some(count.try_into().unwrap_or(u8::MAX)), ..self }
     }
 
+    /// Stores the mark that [`returns`](Self::returns) looks for.
     pub(crate) fn marked_as_dropped(self) -> Self {
         self.with_last_error(Self::DROPPED.to_owned())
     }
-}
 
-// JOINED: The age at which a broker deletes a message, whether or not it was handled.
-
-impl Message {
-    /// Returns the time for which the broker keeps this message, from [`ready_at`](Self::ready_at) on. A retry does not
-    /// start it again.
+    /// Returns the time for which the broker keeps this message, from [`ready_at`](Self::ready_at) on, whether or not
+    /// it was handled. A retry does not start it again.
     pub(crate) fn retention(&self) -> Option<Duration> {
         self.retention.map(|millis| Duration::from_millis(millis.get()))
     }
@@ -584,22 +582,8 @@ impl Message {
     #[cfg(any(test, feature = "amqp10", feature = "nats", feature = "sqs"))]
     pub(crate) fn with_retention(self, retention: Option<Duration>) -> Self {
         let millis = retention.and_then(|retention| u64::try_from(retention.as_millis().max(1)).ok());
-        Self { retention: millis.and_then(std::num::NonZeroU64::new), ..self }
+        Self { retention: millis.and_then(NonZeroU64::new), ..self }
     }
-}
-
-// JOINED: The time from which a stored message is ready, and the error and the retry for which it waits.
-// JOINED:
-// JOINED: Only brokers that list delayed messages store the error. It is a header there, which neither a handler nor a listing sees.
-
-/// The length at which the error is cut. A retry must fit wherever a dead letter does.
-const MAX_ERROR_CHARACTERS: usize = 250;
-
-impl Message {
-    pub(crate) const LAST_ERROR: &str = "windlass-last-error";
-
-    /// The header with the time at which a retry is due that a consumer has returned to its queue, in Unix milliseconds.
-    const RETRY_AT: &str = "windlass-retry-at";
 
     /// Returns the time of the publish or the end of the last delay, if the broker reports it.
     pub(crate) fn ready_at(&self) -> Option<SystemTime> {
@@ -671,7 +655,17 @@ impl Message {
     }
 }
 
-// JOINED: Creates messages from the values that programs have at hand.
+/// Leaves out the body and the header values, because they are private data and `Debug` output ends up in logs.
+impl fmt::Debug for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Message")
+            .field("id", &self.id())
+            .field("bytes", &self.body().len())
+            .field("headers", &self.headers().names().collect::<Vec<_>>())
+            .field("attempt", &self.attempt)
+            .finish_non_exhaustive()
+    }
+}
 
 macro_rules! from {
     (|$body:ident| $bytes:expr; $($type:ty),+) => {
@@ -707,11 +701,10 @@ impl From<serde_json::Value> for Message {
     }
 }
 
-// JOINED: The way by which a message reached its queue.
-
 /// The exchange and the routing key by which a message has reached its queue. Retries, dead letters and redrives keep them.
 ///
-/// If a producer delays a message in a queue with a TTL, these are the ones with which it leaves that queue. On NATS, these are the stream and the subject.
+/// If a producer delays a message in a queue with a TTL, these are the ones with which it leaves that queue. On NATS, these
+/// are the stream and the subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Route {

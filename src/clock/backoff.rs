@@ -1,4 +1,4 @@
-//! Exponential backoff.
+//! Exponential backoff with deterministic jitter, and the retry options that a producer can attach to a message.
 
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ pub(crate) struct RetryRule {
     pub(crate) pause: Pause,
 }
 
-/// The delays of a [`RetryRule`].
+/// The delays of a [`RetryRule`]: none, those of the producer, or those of the consumer's retry policy.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
 pub(crate) enum Pause {

@@ -1,4 +1,7 @@
-//! Shows a controlled clock which calls of handlers are asleep on it, and which wait for something else.
+//! Shows a controlled clock which handler calls are asleep on it, and which wait for something else, such as I/O.
+//!
+//! With `wait_for_handlers`, the clock advances only while every running call is asleep. Otherwise, it prints a hint that
+//! names the oldest call that is awake.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,9 +18,12 @@ tokio::task_local! {
 /// Returns the words that name the handler and the message of a call.
 pub(crate) type Describe = Box<dyn Fn() -> String + Send + Sync>;
 
+/// A running call of a handler.
 pub(super) struct Call {
+    /// Orders the calls by their start.
     pub(super) number: u64,
     describe: Describe,
+    /// The number of its [`Asleep`] guards. At 0, the call is awake.
     sleeps: AtomicUsize,
 }
 

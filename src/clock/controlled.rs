@@ -1,3 +1,12 @@
+//! The clock for tests, which moves only when it is advanced.
+//!
+//! An advance stops at each deadline, wakes its sleepers, and waits until nothing more happens at that time.
+//!
+//! The tasks of windlass report whether they can run (`tasks.rs`), and handler calls whether they are asleep (`calls.rs`).
+//! For the program's own tasks, a runtime with several threads shows whether its workers are parked. A current-thread
+//! runtime shows nothing, so the clock yields to them for some rounds. These rounds cost more than a call of a handler, so
+//! an advance leaves most of them out while nothing shows that the program needs them.
+
 use std::collections::BTreeMap;
 use std::io::{Write, stderr};
 use std::mem::replace;
@@ -15,15 +24,33 @@ use tokio::sync::Notify;
 use tokio::task::{self, yield_now};
 use tokio_util::task::TaskTracker;
 
-use super::calls::{Asleep, Calls};
+use super::calls::{Asleep, Call, Calls};
 use super::tasks::Tasks;
 use super::{Clock, Sleep, TEST_LIMIT, after, real_time, until};
-use crate::clock::calls::{Asleep, Call};
-use crate::clock::{TEST_LIMIT, real_time};
 use crate::error::Result;
 
 /// The number of different jitters. Messages with the same one are due together, and a stop costs more than their calls.
 const JITTER_SEEDS: u32 = 16;
+
+/// The number of turns for the program's own tasks, after all known work is done.
+const QUIET_ROUNDS: u32 = 16;
+
+/// The number of turns in which a future beside the caller, or in a `LocalSet`, can show that it has work.
+const FEW_QUIET_ROUNDS: u32 = 2;
+
+/// The number of rounds without progress after which each further one frees the thread for [`PAUSE`].
+const EAGER_ROUNDS: u32 = 256;
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The limit for tasks that run while no call and no sleep begins or ends.
+const NO_PROGRESS: Limit = Limit { rounds: 1_000, time: Duration::from_secs(2) };
+
+/// The limits for work that never ends, as when each message leads to another one.
+const ENDLESS: Limit = Limit { rounds: 1_000, time: TEST_LIMIT };
+const ENDLESS_WITH_WAITS: Limit = Limit { rounds: 1_000, time: Duration::from_secs(300) };
+
+/// The limit while tasks are known never to become idle. Otherwise, each deadline on the way would cost seconds.
+const BRIEF: Limit = Limit { rounds: 100, time: Duration::from_millis(1) };
 
 /// A clock for tests. It moves only when the test calls [`advance`](Self::advance). Clones share the time.
 ///
@@ -63,10 +90,12 @@ struct Shared {
     hint: Once,
 }
 
+/// The time and its sleepers. No waker may be woken, cloned or dropped under its lock, because it can use the clock.
 #[derive(Debug)]
 struct State {
     now: Instant,
     wall: SystemTime,
+    /// By deadline and id, so equal deadlines end in the order of their start. The guard marks a handler call as asleep.
     sleepers: BTreeMap<(Instant, u64), (Waker, Option<Asleep>)>,
     next_id: u64,
     /// The number of sleeps that began or ended.
@@ -253,8 +282,8 @@ impl ControlledClock {
         eprintln!("windlass: {text}");
     }
 
-    fn begin_sleep(&self, deadline: Instant, is_time_limit: bool) -> Sleep {
-        let mut sleeper = Sleeper { clock: self.clone(), deadline, is_time_limit, id: None, waker: None };
+    fn begin_sleep(&self, deadline: Instant, is_timeout: bool) -> Sleep {
+        let mut sleeper = Sleeper { clock: self.clone(), deadline, is_timeout, id: None, waker: None };
         Box::pin(future::poll_fn(move |context| sleeper.poll(context.waker())))
     }
 
@@ -330,7 +359,7 @@ struct Sleeper {
     clock: ControlledClock,
     deadline: Instant,
     /// True if the caller waits for other work meanwhile, and so is not asleep.
-    is_time_limit: bool,
+    is_timeout: bool,
     id: Option<u64>,
     /// A copy of the waker that the clock has, unless the sleep belongs to a call.
     waker: Option<Waker>,
@@ -338,7 +367,7 @@ struct Sleeper {
 
 impl Sleeper {
     fn poll(&mut self, waker: &Waker) -> Poll<()> {
-        let asleep = if self.is_time_limit { None } else { Asleep::begin() };
+        let asleep = if self.is_timeout { None } else { Asleep::begin() };
         let is_known = asleep.is_none() && self.waker.as_ref().is_some_and(|known| known.will_wake(waker));
         if is_known && self.clock.now() < self.deadline {
             return Poll::Pending;
@@ -378,39 +407,14 @@ impl Drop for Sleeper {
     }
 }
 
-// JOINED: Waits until nothing more happens at the current time of a controlled clock.
-// JOINED:
-// JOINED: The tasks of windlass report whether they can run. For the program's own tasks, a runtime with several threads shows
-// JOINED: whether its workers are parked. A current-thread runtime shows nothing, so they get some turns there. These turns
-// JOINED: cost more than a call of a handler, so an advance leaves most of them out while nothing shows that the program needs them.
-
-/// The number of turns for the program's own tasks, after all known work is done.
-const QUIET_ROUNDS: u32 = 16;
-
-/// The number of turns in which a future beside the caller, or in a `LocalSet`, can show that it has work.
-const FEW_QUIET_ROUNDS: u32 = 2;
-
-/// The number of rounds without progress after which each further one frees the thread for [`PAUSE`].
-const EAGER_ROUNDS: u32 = 256;
-const PAUSE: Duration = Duration::from_millis(1);
-
-/// The limit for tasks that run while no call and no sleep begins or ends.
-const NO_PROGRESS: Limit = Limit { rounds: 1_000, time: Duration::from_secs(2) };
-
-/// The limits for work that never ends, as when each message leads to another one.
-const ENDLESS: Limit = Limit { rounds: 1_000, time: TEST_LIMIT };
-const ENDLESS_WITH_WAITS: Limit = Limit { rounds: 1_000, time: Duration::from_secs(300) };
-
-/// The limit while tasks are known not to rest. Otherwise, each deadline on the way would cost seconds.
-const BRIEF: Limit = Limit { rounds: 100, time: Duration::from_millis(1) };
-
-/// Has two parts, because real time also passes while a busy machine does not run the test at all.
+/// The limit of a wait. Both parts must be exceeded, because real time also passes while a busy machine does not run the
+/// test at all.
 struct Limit {
     rounds: u32,
     time: Duration,
 }
 
-/// A part of a wait.
+/// The rounds and the real time since some point of a wait.
 struct Period {
     rounds: u32,
     began: Instant,
@@ -429,9 +433,9 @@ impl Period {
 /// Remembers the waits that have reached a limit.
 #[derive(Debug, Default)]
 struct Overruns {
-    /// True until the tasks come to rest again.
-    is_restless: AtomicBool,
-    /// True for good once the program's own tasks have kept a worker busy.
+    /// True from such a wait until the tasks become idle again.
+    never_idles: AtomicBool,
+    /// Stays true once the program's own tasks have kept a worker busy.
     ignores_workers: AtomicBool,
 }
 
@@ -445,7 +449,7 @@ struct Advance {
 
 impl Advance {
     /// Returns true if a further stop follows, and only the tasks of windlass seem to run.
-    fn may_hurry(self, clock: &ControlledClock) -> bool {
+    fn may_skip_rounds(self, clock: &ControlledClock) -> bool {
         let state = clock.lock();
         let has_next_stop = state.next_deadline().is_some_and(|next| next <= self.end);
         let is_used_outside = state.outside_uses != self.outside_uses;
@@ -461,7 +465,7 @@ impl Advance {
     }
 }
 
-/// Waits at a stop of an `advance`, or else for the test itself.
+/// Yields until no task has run for [`QUIET_ROUNDS`]. `advance` is `None` unless this is one of its stops.
 async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
     let shared = &*clock.0;
     let overruns = &shared.overruns;
@@ -471,7 +475,7 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
     let workers = threads.as_ref().filter(|_| !overruns.ignores_workers.load(SeqCst));
     // A handler can advance the clock, too. Its own task is then always busy.
     let own_call = Asleep::begin();
-    let is_restless = own_call.is_some() || overruns.is_restless.load(SeqCst);
+    let never_idles = own_call.is_some() || overruns.never_idles.load(SeqCst);
     let waits_for_handlers = shared.waits_for_handlers.load(SeqCst);
 
     let mut whole = Period::new();
@@ -489,7 +493,9 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
             unchanged = Period::new();
         } else if call.is_none() && !is_busy && workers.is_none_or(are_parked) {
             quiet_rounds += 1;
-            if quiet_rounds == FEW_QUIET_ROUNDS && advance.is_some_and(|advance| advance.may_hurry(clock)) {
+            if quiet_rounds == FEW_QUIET_ROUNDS
+                && advance.is_some_and(|advance| advance.may_skip_rounds(clock))
+            {
                 break;
             }
             continue;
@@ -501,12 +507,12 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
                 limit_call(call, &mut awaited);
                 false
             }
-            None if is_restless => whole.exceeds(&BRIEF),
+            None if never_idles => whole.exceeds(&BRIEF),
             None => unchanged.exceeds(&NO_PROGRESS),
         };
         if is_stuck || whole.exceeds(if waits_for_handlers { &ENDLESS_WITH_WAITS } else { &ENDLESS }) {
-            if !is_restless {
-                overruns.is_restless.store(true, SeqCst);
+            if !never_idles {
+                overruns.never_idles.store(true, SeqCst);
                 overruns.ignores_workers.fetch_or(!is_busy, SeqCst);
                 clock.hint(
                     "the clock is advancing although a task is still running; the task may be \
@@ -522,7 +528,7 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
             thread::yield_now();
         }
     }
-    overruns.is_restless.store(false, SeqCst);
+    overruns.never_idles.store(false, SeqCst);
 }
 
 /// Panics if the clock has waited too long for this call. `awaited` has the last call, and the start of the wait for it.

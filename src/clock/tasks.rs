@@ -29,8 +29,11 @@ pub(super) struct Tasks(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
+    /// The tracked tasks that have not been dropped.
     alive: AtomicUsize,
+    /// The [`Busy`] guards that exist. At 0, no tracked task can run.
     busy: AtomicUsize,
+    /// The tracked tasks that are being polled.
     polling: AtomicUsize,
 }
 
@@ -92,7 +95,7 @@ enum State {
 struct TaskWaker {
     tasks: Tasks,
     state: Mutex<State>,
-    of_runtime: AtomicWaker,
+    runtime_waker: AtomicWaker,
 }
 
 impl TaskWaker {
@@ -108,10 +111,11 @@ impl Wake for TaskWaker {
             *state = State::Woken { _busy: self.tasks.begin_work() };
         }
         drop(state);
-        self.of_runtime.wake();
+        self.runtime_waker.wake();
     }
 }
 
+/// A future that reports its wake-ups and its polls to [`Tasks`].
 struct Tracked<F> {
     future: Pin<Box<F>>,
     task: Arc<TaskWaker>,
@@ -122,7 +126,7 @@ impl<F> Tracked<F> {
     fn new(tasks: &Tasks, future: F) -> Self {
         tasks.0.alive.fetch_add(1, SeqCst);
         let state = Mutex::new(State::Woken { _busy: tasks.begin_work() });
-        let task = Arc::new(TaskWaker { tasks: tasks.clone(), state, of_runtime: AtomicWaker::new() });
+        let task = Arc::new(TaskWaker { tasks: tasks.clone(), state, runtime_waker: AtomicWaker::new() });
         Self { future: Box::pin(future), waker: Waker::from(Arc::clone(&task)), task }
     }
 }
@@ -134,7 +138,7 @@ impl<F: Future> Future for Tracked<F> {
         let Self { future, task, waker } = self.get_mut();
         let _polling = task.tasks.begin_poll();
         let busy = Waker::from(Arc::new(task.tasks.begin_work()));
-        task.of_runtime.register(context.waker());
+        task.runtime_waker.register(context.waker());
         *task.state() = State::Waiting;
         // A future that yields, or has used up its budget, is not woken at once: tokio keeps its waker in a list. With
         // `busy` on both sides of it there, the task stays busy until then, in whichever direction tokio reads the list.

@@ -1,11 +1,11 @@
-//! Limits how often a warning repeats, so that a fault which meets every message does not flood the log.
+//! Limits how often a warning repeats, so that a fault which affects every message does not flood the log.
+//!
+//! The limit is a token bucket. Callers pass the time from their own clock, so it also works with a controlled one.
 
 use std::mem::take;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::clock::after;
 
 /// The number of lines that may follow each other at once.
 const BURST: u32 = 5;
@@ -21,21 +21,24 @@ pub(crate) struct WarningLimit(Mutex<State>);
 struct State {
     /// The shortest time between two lines of a burst.
     spacing: Duration,
+    /// The end of the `spacing` after the last line.
     spaced_until: Option<Instant>,
-    /// The time at which a whole burst is allowed again.
-    rested_at: Option<Instant>,
+    /// The time at which a whole burst is allowed again. Each line postpones it by [`INTERVAL`].
+    refilled_at: Option<Instant>,
+    /// The number of lines that were suppressed since the last one.
     omitted: u64,
 }
 
 impl State {
     fn closed_until(&self, now: Instant) -> Option<Instant> {
-        let excess = self.rested_at?.saturating_duration_since(now).saturating_sub(INTERVAL * (BURST - 1));
-        self.spaced_until.max(Some(after(now, excess))).filter(|until| *until > now)
+        let excess = self.refilled_at?.saturating_duration_since(now).saturating_sub(INTERVAL * (BURST - 1));
+        self.spaced_until.max(Some(now + excess)).filter(|until| *until > now)
     }
 }
 
 impl WarningLimit {
-    /// Creates a limit whose first five lines are at least `spacing` apart.
+    /// Creates a limit whose first five lines are at least `spacing` apart. It is added to an `Instant` without a check,
+    /// so pass a short constant.
     #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
     pub(crate) fn spaced(spacing: Duration) -> Self {
         Self(Mutex::new(State { spacing, ..State::default() }))
@@ -48,8 +51,8 @@ impl WarningLimit {
             state.omitted += 1;
             return None;
         }
-        state.rested_at = Some(after(state.rested_at.map_or(now, |at| at.max(now)), INTERVAL));
-        state.spaced_until = Some(after(now, state.spacing));
+        state.refilled_at = Some(state.refilled_at.map_or(now, |at| at.max(now)) + INTERVAL);
+        state.spaced_until = Some(now + state.spacing);
         Some(take(&mut state.omitted))
     }
 
@@ -63,8 +66,10 @@ impl WarningLimit {
     }
 }
 
-/// Decides when the beginning of a trouble is logged. If it comes and goes, its lines have a [`WarningLimit`]. If it then
-/// lasts, its line is only late, and never missing.
+/// Decides when to log the start of a fault that can come and go.
+///
+/// If the fault flaps, its lines have a [`WarningLimit`]. If it then lasts, its line is delayed and not dropped, provided
+/// that the owner calls [`raise`](Self::raise) again at the [`deadline`](Self::deadline).
 #[derive(Default)]
 pub(crate) struct Alarm {
     limit: WarningLimit,
@@ -75,13 +80,13 @@ pub(crate) struct Alarm {
 enum Stage {
     #[default]
     Off,
-    /// The trouble has begun, and the limit allows its line at this time.
+    /// The fault has begun, and the limit allows its line at this time.
     Waiting(Instant),
     Logged,
 }
 
 impl Alarm {
-    /// Records that the trouble exists. Returns true if its line must be logged now, which happens once while it lasts.
+    /// Records that the fault exists. Returns true if its line must be logged now, which happens once while it lasts.
     pub(crate) fn raise(&mut self, now: Instant) -> bool {
         if self.stage == Stage::Logged {
             return false;
@@ -90,7 +95,7 @@ impl Alarm {
         self.stage == Stage::Logged && self.limit.admit(now).is_some()
     }
 
-    /// Records that the trouble does not exist. Returns true if the log has its beginning, and so needs its end.
+    /// Records that the fault does not exist. Returns true if the log has its beginning, and so needs its end.
     pub(crate) fn clear(&mut self) -> bool {
         take(&mut self.stage) == Stage::Logged
     }
@@ -125,15 +130,15 @@ pub(crate) use {limited_error, limited_event, limited_warn};
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
 
     use super::WarningLimit;
-    use crate::clock::{Clock, SystemClock};
 
     #[test]
     fn a_burst_is_followed_by_one_line_in_ten_minutes_and_returns_after_a_rest() {
         let limit = WarningLimit::default();
-        let start = SystemClock.now();
+        #[allow(clippy::disallowed_methods)] // `clock` is a later layer, and any instant will do
+        let start = Instant::now();
         let lines = |seconds: std::ops::Range<u64>| {
             let admit = |second| Some((second, limit.admit(start + Duration::from_secs(second))?));
             Vec::from_iter(seconds.filter_map(admit))

@@ -1,4 +1,7 @@
-//! The properties of an AMQP message. They are public as `rabbitmq::Properties` and `amqp10::Properties`.
+//! The parts of a message that only AMQP has: its properties, its reply address, and its position in a priority queue.
+//!
+//! The properties are public as `rabbitmq::Properties` and `amqp10::Properties`, and travel as the metadata of a message.
+//! This file is outside the RabbitMQ driver because the memory broker, the outbox and the tools use them, too. Does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,6 +11,15 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{Message, Route};
+
+/// The queue name that asks RabbitMQ for a direct reply. The receiver sees it with a suffix for the caller.
+pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+/// The priority of a message without one, in a quorum queue from RabbitMQ 4.3 on. In other queues, it is the lowest.
+const DEFAULT_PRIORITY: u8 = 4;
+
+/// Of the priorities, only this one is the lowest in every type of queue. A message without one counts as 4 in some.
+pub(crate) const LOWEST_PRIORITY: u8 = 0;
 
 /// Further AMQP properties of a [`Message`]. Received messages have them as [`metadata`](Message::metadata). To publish
 /// them, add them with [`with_metadata`](Message::with_metadata), which replaces a `reply_to` from before.
@@ -90,31 +102,6 @@ impl Properties {
     }
 }
 
-impl Message {
-    /// Returns the address for the reply, if the message is a request. [`Context::reply`](crate::Context::reply) uses it.
-    pub fn reply_to(&self) -> Option<&str> {
-        self.metadata::<Properties>()?.reply_to.as_deref().filter(|address| !address.is_empty())
-    }
-
-    /// Names a queue for the reply, on RabbitMQ. To wait for the reply, call [`request`](crate::Broker::request) instead.
-    #[must_use]
-    pub fn with_reply_to(self, queue: impl Into<String>) -> Self {
-        let properties = self.metadata::<Properties>().cloned().unwrap_or_default();
-        self.with_metadata(properties.with_reply_to(queue))
-    }
-
-    /// Returns the time that a received message must still wait, and forgets it.
-    #[inline]
-    pub(crate) fn take_rest_of_delay(&mut self) -> Option<Duration> {
-        let properties = self.metadata::<Properties>()?;
-        let rest = properties.for_copies.rest_of_delay?;
-        let mut properties = properties.clone();
-        properties.for_copies.rest_of_delay = None;
-        *self = self.clone().with_metadata(properties);
-        Some(rest)
-    }
-}
-
 /// The parts of a received message that only its copies need.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct ForCopies {
@@ -140,11 +127,6 @@ impl fmt::Debug for ForCopies {
     }
 }
 
-// JOINED: Turns messages into requests and replies.
-
-/// The queue name that asks RabbitMQ for a direct reply. The receiver sees it with a suffix for the caller.
-pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
-
 /// Returns true for the address of a caller that waits for a direct reply. It is no queue.
 pub(crate) fn is_reply_address(name: &str) -> bool {
     name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|caller| caller.starts_with('.'))
@@ -166,38 +148,12 @@ pub(crate) fn split_reply_address(address: &str) -> Option<(&str, &str)> {
     (parts != ("", "")).then_some(parts)
 }
 
-impl Message {
-    /// Gives the message a correlation id that no other call has. Its own one moves to a header.
-    pub(crate) fn into_request(self) -> Self {
-        let request = match self.own_conversation_id().map(str::to_owned) {
-            Some(own) => self.with_header(Self::CORRELATION_ID, own),
-            None => self,
-        };
-        request.with_correlation_id(Uuid::new_v4().to_string())
-    }
-
-    /// Returns the id by which the caller recognizes the reply to this message.
-    pub(crate) fn call_id(&self) -> &str {
-        self.correlation_id().unwrap_or_else(|| self.id())
-    }
-
-    pub(crate) fn into_reply_to(self, request: &Self) -> Self {
-        self.with_correlation_id(request.call_id()).caused_by(request)
-    }
-}
-
-// JOINED: Lets a command read a queue once, although RabbitMQ sorts it by priority. Does no I/O.
-// JOINED:
-// JOINED: A message that arrives during the command can overtake those that were there at its start, and so can the command's own
-// JOINED: copies. So a count alone does not tell when the command has seen them all. Messages of other brokers pass unchanged.
-
-/// The priority of a message without one, in a quorum queue from RabbitMQ 4.3 on. In other queues, it is the lowest.
-const DEFAULT_PRIORITY: u8 = 4;
-
-/// Of the priorities, only this one is the lowest in every type of queue. A message without one counts as 4 in some.
-pub(crate) const LOWEST_PRIORITY: u8 = 0;
-
-/// The parts of a message that are about its place in a sorted queue. The drivers store them in headers.
+/// The parts of a message that are about its position in a priority queue. The drivers store them in headers.
+///
+/// With [`Mark`] and [`Overtakers`], they let a command, such as a redrive, read a queue once although RabbitMQ sorts it by
+/// priority. A message that arrives during the command can overtake those that were there at its start, and so can the
+/// command's own copies. So a count alone does not tell when the command has seen them all. Messages of other brokers have
+/// no `Properties`, and pass unchanged.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Placement {
     /// The [`Mark`] of the last command that has copied the message.
@@ -211,6 +167,7 @@ pub(crate) struct Placement {
 /// The priority by which a queue sorts a message. With each rank, the message has its own again when it is received.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Rank {
+    /// The message's own priority.
     #[default]
     Own,
     /// That of a message without a priority.
@@ -272,11 +229,54 @@ impl Overtakers {
     }
 }
 
+/// Returns true if some type of queue delivers a message with the priority `later` before an older one with `earlier`.
 fn may_pass(later: Option<u8>, earlier: Option<u8>) -> bool {
     later != earlier && later.unwrap_or(DEFAULT_PRIORITY) > earlier.unwrap_or(0)
 }
 
 impl Message {
+    /// Returns the address for the reply, if the message is a request. [`Context::reply`](crate::Context::reply) uses it.
+    pub fn reply_to(&self) -> Option<&str> {
+        self.metadata::<Properties>()?.reply_to.as_deref().filter(|address| !address.is_empty())
+    }
+
+    /// Names a queue for the reply, on RabbitMQ. To wait for the reply, call [`request`](crate::Broker::request) instead.
+    #[must_use]
+    pub fn with_reply_to(self, queue: impl Into<String>) -> Self {
+        let properties = self.metadata::<Properties>().cloned().unwrap_or_default();
+        self.with_metadata(properties.with_reply_to(queue))
+    }
+
+    /// Returns the time that a received message must still wait, and forgets it.
+    #[inline]
+    pub(crate) fn take_rest_of_delay(&mut self) -> Option<Duration> {
+        let properties = self.metadata::<Properties>()?;
+        let rest = properties.for_copies.rest_of_delay?;
+        let mut properties = properties.clone();
+        properties.for_copies.rest_of_delay = None;
+        *self = self.clone().with_metadata(properties);
+        Some(rest)
+    }
+
+    /// Gives the message a correlation id that no other call has. Its own one moves to a header.
+    pub(crate) fn into_request(self) -> Self {
+        let request = match self.own_conversation_id().map(str::to_owned) {
+            Some(own) => self.with_header(Self::CORRELATION_ID, own),
+            None => self,
+        };
+        request.with_correlation_id(Uuid::new_v4().to_string())
+    }
+
+    /// Returns the id by which the caller recognizes the reply to this message.
+    pub(crate) fn call_id(&self) -> &str {
+        self.correlation_id().unwrap_or_else(|| self.id())
+    }
+
+    /// Gives a reply the correlation id by which the caller of `request` recognizes it, and its trace context.
+    pub(crate) fn into_reply_to(self, request: &Self) -> Self {
+        self.with_correlation_id(request.call_id()).caused_by(request)
+    }
+
     /// Returns a copy that every type of queue delivers after the messages that it has already.
     pub(crate) fn behind_all(self) -> Self {
         self.placed(|placement| placement.next = Rank::Last)

@@ -1,3 +1,5 @@
+//! The headers of a message, and the types of their values.
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;

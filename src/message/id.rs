@@ -1,8 +1,15 @@
-//! The origin of an id, which decides if the id can reveal a duplicate.
+//! The id of a message, and the hashes that recognize a message when its id is not enough.
 //!
-//! A driver knows the origin when it receives a message. A copy stores the id like one from a publisher, so the copy gets
-//! the origin in a header. The engine removes that header again, so a handler sees the same ones in each attempt. The header
-//! also has the id, because other programs pass headers on to their own messages.
+//! The origin of an id decides if it can reveal a duplicate. A driver knows the origin when it receives a message. A copy
+//! stores the id like one from a publisher, so the copy gets the origin in a header. The engine removes that header again,
+//! so a handler sees the same ones in each attempt. The header also has the id, because other programs pass headers on to
+//! their own messages.
+//!
+//! | hash | used to | may its algorithm change? |
+//! |---|---|---|
+//! | `quick_hash`, `fingerprint`, `content_hash` | recognize a message within one process | yes |
+//! | `lasting_name` | name a message for other processes and later versions | no, it is stored |
+//! | `content_digest`, [`Digest`] | derive the ids of forwarded messages, and the keys of an inbox | no, or duplicates go unnoticed |
 
 use std::borrow::Cow;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
@@ -22,14 +29,51 @@ use crate::clock::Clock;
 /// The start of the id of a dead letter that its publisher gave none.
 const UNNAMED: &str = "windlass-unnamed-";
 
+/// The headers that can change with each delivery from RabbitMQ.
+pub(super) const PER_DELIVERY_HEADERS: [&str; 3] =
+    ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
+
+/// The number of ids for each system call of a bulk publish.
+const IDS_PER_CALL: usize = 64;
+
+/// The id of a message, which is random if the program sets none.
+///
+/// All bits of a random id come from the kernel. A generator in this process would repeat its ids after a fork, or in the
+/// clones of a virtual machine. But the system call can take longer than all the rest of a publish. So the id is chosen at
+/// its first use, and a bulk publish gets many with one call ([`RandomIds`]).
+#[derive(Debug)]
+pub(super) enum Id {
+    Given(String),
+    Random(OnceLock<String>),
+}
+
+impl Id {
+    #[inline]
+    pub(super) fn as_str(&self) -> &str {
+        match self {
+            Self::Given(id) => id,
+            Self::Random(id) => id.get_or_init(|| to_text(Uuid::new_v4())),
+        }
+    }
+}
+
+/// Chooses the id first, so that both messages have the same one.
+impl Clone for Id {
+    fn clone(&self) -> Self {
+        Self::Given(self.as_str().to_owned())
+    }
+}
+
 /// The origin of the id of a received message.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum IdOrigin {
+    /// The publisher has set it.
     Stored,
-    /// The publisher has set none, so the id is a place in the broker, such as `orders-0-7`.
+    /// The publisher has set none, so the id is a position in the broker, such as `orders-0-7`.
     Position,
     /// The publisher has set none, so each delivery from RabbitMQ gets a random one.
     FirstDelivery,
+    /// Like `FirstDelivery`, for a message that RabbitMQ marks as redelivered.
     Redelivery,
     /// A copy has stored such a random id.
     Invented,
@@ -45,6 +89,20 @@ pub(crate) enum Identity<'a> {
     None,
 }
 
+/// The seed for the jitter of a message's delays.
+///
+/// It comes from the id, so that all replicas compute the same delays. A random id would make each run of a test different,
+/// so a controlled clock numbers such messages instead. The id itself stays, because the test may have read it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum JitterSeed {
+    /// The program has chosen the id, or a broker has delivered it.
+    Id,
+    /// This process has made the id up.
+    RandomId,
+    /// A clock has replaced such an id with this number.
+    Number(u32),
+}
+
 impl Message {
     /// The header of a copy with `invented <id>` or `position <hash> <id>`.
     pub(crate) const ID_ORIGIN: &str = "windlass-id-origin";
@@ -55,7 +113,7 @@ impl Message {
         Self { id_origin, ..Self::new(body) }
     }
 
-    /// Creates a delivery whose id is its place in the broker.
+    /// Creates a delivery whose id is its position in the broker.
     #[cfg(any(test, feature = "bullmq", feature = "kafka", feature = "nats", feature = "redis"))]
     pub(crate) fn at_position(position: String, body: Bytes) -> Self {
         Self { id_origin: IdOrigin::Position, ..Self::identified(position, body) }
@@ -168,16 +226,43 @@ impl Message {
         };
         self.with_header(Self::ID_ORIGIN, origin)
     }
-}
 
-fn hash(body: &[u8]) -> String {
-    Uuid::new_v5(&Uuid::nil(), body).simple().to_string()
-}
+    pub(super) fn with_random_id(self) -> Self {
+        self.edit(|content| {
+            content.id = Id::Random(OnceLock::new());
+            content.jitter_seed = JitterSeed::RandomId;
+        })
+    }
 
-/// The headers that can change with each delivery from RabbitMQ.
-pub(super) const OF_DELIVERY: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
+    /// Returns the text from which the jitter is computed.
+    pub(crate) fn jitter_seed(&self) -> Cow<'_, str> {
+        match self.content.jitter_seed {
+            JitterSeed::Id | JitterSeed::RandomId => self.id().into(),
+            JitterSeed::Number(number) => number.to_string().into(),
+        }
+    }
 
-impl Message {
+    /// Makes the jitter the same in each run, if `clock` is that of a test.
+    #[inline]
+    pub(crate) fn seeded_by(self, clock: &dyn Clock) -> Self {
+        if self.content.jitter_seed == JitterSeed::RandomId
+            && let Some(number) = clock.next_jitter_seed()
+        {
+            return self.edit(|content| content.jitter_seed = JitterSeed::Number(number));
+        }
+        self
+    }
+
+    /// Notes that the id is derived from that of `original`, and so is random if that one is.
+    pub(crate) fn with_randomness_of(self, original: &Self) -> Self {
+        match original.content.jitter_seed {
+            JitterSeed::Id => self,
+            JitterSeed::RandomId | JitterSeed::Number(_) => {
+                self.edit(|content| content.jitter_seed = JitterSeed::RandomId)
+            }
+        }
+    }
+
     /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.
     pub(crate) fn quick_hash(&self) -> u64 {
         match self.body() {
@@ -210,91 +295,19 @@ impl Message {
         (self.id(), self.body(), self.key(), self.content_type(), self.content_encoding()).hash(&mut hasher);
         self.hash_headers(&mut hasher);
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-        if let Some(properties) = self.metadata::<super::amqp::Properties>() {
-            let super::amqp::Properties { kind, app_id, reply_to, priority, timestamp, .. } = properties;
+        if let Some(properties) = self.metadata::<Properties>() {
+            let Properties { kind, app_id, reply_to, priority, timestamp, .. } = properties;
             (kind, app_id, reply_to, priority, timestamp).hash(&mut hasher);
         }
         hasher.finish()
     }
 
     fn hash_headers(&self, hasher: &mut DefaultHasher) {
-        let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !OF_DELIVERY.contains(name)));
+        let headers =
+            Vec::from_iter(self.headers().iter().filter(|(name, _)| !PER_DELIVERY_HEADERS.contains(name)));
         format!("{headers:?} {:?} {:?}", self.correlation_id(), self.route()).hash(hasher);
     }
-}
 
-// JOINED: The random id of a message whose program sets none.
-// JOINED:
-// JOINED: All its bits come from the kernel. A generator in this process would repeat its ids after a fork, or in the clones of a
-// JOINED: virtual machine. But the system call can take longer than all the rest of a publish. So the id is chosen at its first
-// JOINED: use, and a bulk publish gets many with one call.
-
-/// The number of ids for each system call of a bulk publish.
-const IDS_PER_CALL: usize = 64;
-
-#[derive(Debug)]
-pub(super) enum Id {
-    Given(String),
-    Random(OnceLock<String>),
-}
-
-impl Id {
-    #[inline]
-    pub(super) fn as_str(&self) -> &str {
-        match self {
-            Self::Given(id) => id,
-            Self::Random(id) => id.get_or_init(|| to_text(Uuid::new_v4())),
-        }
-    }
-}
-
-/// Chooses the id first, so that both messages have the same one.
-impl Clone for Id {
-    fn clone(&self) -> Self {
-        Self::Given(self.as_str().to_owned())
-    }
-}
-
-impl Message {
-    pub(super) fn with_random_id(self) -> Self {
-        self.edit(|content| {
-            content.id = Id::Random(OnceLock::new());
-            content.jitter_seed = JitterSeed::RandomId;
-        })
-    }
-}
-
-/// The unused random bytes of one bulk publish.
-#[derive(Default)]
-pub(crate) struct RandomIds(Vec<uuid::Bytes>);
-
-impl RandomIds {
-    /// Chooses the id of a message, unless it has one.
-    pub(crate) fn assign(&mut self, message: &Message) {
-        if let Id::Random(id) = &message.content.id {
-            id.get_or_init(|| to_text(self.take()));
-        }
-    }
-
-    fn take(&mut self) -> Uuid {
-        if self.0.is_empty() {
-            let mut random = [uuid::Bytes::default(); IDS_PER_CALL];
-            if getrandom::fill(random.as_flattened_mut()).is_ok() {
-                self.0.extend(random);
-            }
-        }
-        // If the call has failed, `new_v4` repeats it, and reports a lasting failure as for any other id.
-        self.0.pop().map_or_else(Uuid::new_v4, |bytes| Builder::from_random_bytes(bytes).into_uuid())
-    }
-}
-
-fn to_text(id: Uuid) -> String {
-    id.hyphenated().encode_lower(&mut Uuid::encode_buffer()).to_owned()
-}
-
-// JOINED: Names a message by its content, in a way that other processes and later versions can repeat.
-
-impl Message {
     /// Returns a hash that all deliveries of this message share. It is stored, so it must never change.
     ///
     /// It includes the body, because publishers may use an id twice. Without an id, the headers help to tell messages apart.
@@ -307,7 +320,7 @@ impl Message {
             return add(name, self.id().as_bytes()).as_u128();
         }
         let is_from_publisher =
-            |header: &str| !OF_DELIVERY.contains(&header) && !header.starts_with("windlass-");
+            |header: &str| !PER_DELIVERY_HEADERS.contains(&header) && !header.starts_with("windlass-");
         for (header, value) in self.headers().iter().filter(|(header, _)| is_from_publisher(header)) {
             let number = value.as_i64().map(i64::to_be_bytes);
             let value = value.as_bytes().or(number.as_ref().map(|number| &number[..]));
@@ -315,89 +328,6 @@ impl Message {
         }
         name = add(name, self.route().map_or("", |route| &route.key).as_bytes());
         add(name, self.correlation_id().unwrap_or_default().as_bytes()).as_u128()
-    }
-}
-
-// JOINED: The seed for the jitter of a message's delays.
-// JOINED:
-// JOINED: It comes from the id, so that all replicas compute the same delays. A random id would make each run of a test different,
-// JOINED: so a controlled clock numbers such messages instead. The id itself stays, because the test may have read it.
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum JitterSeed {
-    /// The program has chosen the id, or a broker has delivered it.
-    Id,
-    /// This process has made the id up.
-    RandomId,
-    /// A clock has replaced such an id with this number.
-    Number(u32),
-}
-
-impl Message {
-    /// Returns the text from which the jitter is computed.
-    pub(crate) fn jitter_seed(&self) -> Cow<'_, str> {
-        match self.content.jitter_seed {
-            JitterSeed::Id | JitterSeed::RandomId => self.id().into(),
-            JitterSeed::Number(number) => number.to_string().into(),
-        }
-    }
-
-    /// Makes the jitter the same in each run, if `clock` is that of a test.
-    #[inline]
-    pub(crate) fn seeded_by(self, clock: &dyn Clock) -> Self {
-        if self.content.jitter_seed == JitterSeed::RandomId
-            && let Some(number) = clock.next_jitter_seed()
-        {
-            return self.edit(|content| content.jitter_seed = JitterSeed::Number(number));
-        }
-        self
-    }
-
-    /// Notes that the id is derived from that of `original`, and so is random if that one is.
-    pub(crate) fn with_randomness_of(self, original: &Self) -> Self {
-        match original.content.jitter_seed {
-            JitterSeed::Id => self,
-            JitterSeed::RandomId | JitterSeed::Number(_) => {
-                self.edit(|content| content.jitter_seed = JitterSeed::RandomId)
-            }
-        }
-    }
-}
-
-// JOINED: What a `Forward` needs to know about the messages that it sends, and about the one that causes them.
-
-/// A hash of a list of parts, which is the same in all processes.
-#[derive(Default)]
-pub(crate) struct Digest(Vec<u8>);
-
-impl Digest {
-    pub(crate) fn add(&mut self, part: impl AsRef<[u8]>) {
-        // Without the length, the parts `a` and `bc` would equal `ab` and `c`.
-        self.0.extend((part.as_ref().len() as u64).to_be_bytes());
-        self.0.extend(part.as_ref());
-    }
-
-    pub(crate) fn finish(&self, namespace: &Uuid) -> Uuid {
-        Uuid::new_v5(namespace, &self.0)
-    }
-
-    fn add_header(&mut self, name: &str, value: &HeaderValue) {
-        self.add(name);
-        match value.as_bytes() {
-            Some(bytes) => self.add(bytes),
-            None => self.add(format!("{value:?}")),
-        }
-    }
-}
-
-impl Message {
-    /// Marks the message of a handler whose output is published after it returns. An inbox refuses such a message.
-    pub(crate) fn before_forward(self) -> Self {
-        Self { is_before_forward: true, ..self }
-    }
-
-    pub(crate) fn is_before_forward(&self) -> bool {
-        self.is_before_forward
     }
 
     /// Returns the id, unless [`Message::new`] has made it up.
@@ -428,12 +358,69 @@ impl Message {
             digest.add(text.unwrap_or_default());
         }
         // The trace context names the span of one call.
-        let is_lasting =
-            |name: &str| !OF_DELIVERY.contains(&name) && ![TRACE_PARENT, TRACE_STATE].contains(&name);
+        let is_lasting = |name: &str| {
+            !PER_DELIVERY_HEADERS.contains(&name) && ![TRACE_PARENT, TRACE_STATE].contains(&name)
+        };
         for (name, value) in self.headers().iter().filter(|(name, _)| is_lasting(name)) {
             digest.add_header(name, value);
         }
         XxHash3_128::oneshot(&digest.0).to_be_bytes()
+    }
+}
+
+fn hash(body: &[u8]) -> String {
+    Uuid::new_v5(&Uuid::nil(), body).simple().to_string()
+}
+
+/// The unused random bytes of one bulk publish.
+#[derive(Default)]
+pub(crate) struct RandomIds(Vec<uuid::Bytes>);
+
+impl RandomIds {
+    /// Chooses the id of a message, unless it has one.
+    pub(crate) fn assign(&mut self, message: &Message) {
+        if let Id::Random(id) = &message.content.id {
+            id.get_or_init(|| to_text(self.take()));
+        }
+    }
+
+    fn take(&mut self) -> Uuid {
+        if self.0.is_empty() {
+            let mut random = [uuid::Bytes::default(); IDS_PER_CALL];
+            if getrandom::fill(random.as_flattened_mut()).is_ok() {
+                self.0.extend(random);
+            }
+        }
+        // If the call has failed, `new_v4` repeats it, and reports a lasting failure as for any other id.
+        self.0.pop().map_or_else(Uuid::new_v4, |bytes| Builder::from_random_bytes(bytes).into_uuid())
+    }
+}
+
+fn to_text(id: Uuid) -> String {
+    id.hyphenated().encode_lower(&mut Uuid::encode_buffer()).to_owned()
+}
+
+/// A hash of a list of parts, which is the same in all processes.
+#[derive(Default)]
+pub(crate) struct Digest(Vec<u8>);
+
+impl Digest {
+    pub(crate) fn add(&mut self, part: impl AsRef<[u8]>) {
+        // Without the length, the parts `a` and `bc` would equal `ab` and `c`.
+        self.0.extend((part.as_ref().len() as u64).to_be_bytes());
+        self.0.extend(part.as_ref());
+    }
+
+    pub(crate) fn finish(&self, namespace: &Uuid) -> Uuid {
+        Uuid::new_v5(namespace, &self.0)
+    }
+
+    fn add_header(&mut self, name: &str, value: &HeaderValue) {
+        self.add(name);
+        match value.as_bytes() {
+            Some(bytes) => self.add(bytes),
+            None => self.add(format!("{value:?}")),
+        }
     }
 }
 
@@ -462,14 +449,14 @@ mod tests {
             assert_eq!(copy.with_id("7").identity(), Identity::Id);
         }
     }
-}
 
-#[test]
-fn a_message_without_an_id_has_the_same_name_in_each_delivery() {
-    let name = |tenant: i64, returns: i64| {
-        let message = Message::without_id("{}".into(), returns > 0).with_header("tenant", tenant);
-        message.with_header("x-delivery-count", returns).lasting_name()
-    };
-    assert_eq!(name(7, 0), name(7, 1));
-    assert_ne!(name(7, 1), name(8, 1));
+    #[test]
+    fn a_message_without_an_id_has_the_same_name_in_each_delivery() {
+        let name = |tenant: i64, returns: i64| {
+            let message = Message::without_id("{}".into(), returns > 0).with_header("tenant", tenant);
+            message.with_header("x-delivery-count", returns).lasting_name()
+        };
+        assert_eq!(name(7, 0), name(7, 1));
+        assert_ne!(name(7, 1), name(8, 1));
+    }
 }

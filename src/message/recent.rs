@@ -13,6 +13,8 @@ const CAPACITY: usize = 100_000;
 /// A value for each of the last 100,000 messages that were given one.
 ///
 /// Other consumers may settle these messages, so the one with the oldest change is forgotten to make room.
+///
+/// `quick_hashes` must count exactly the entries of `values`, or a remembered message is not found.
 pub(crate) struct RecentMessages<V> {
     /// Each value with the quick hash of its message, by the fingerprint.
     values: LruCache<u64, (V, u64)>,

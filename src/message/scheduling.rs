@@ -1,4 +1,8 @@
-//! The priority of a message.
+//! The properties of a message that decide when it is delivered: its priority, its key, the `latest_only` mark, its
+//! expiration, and the tick of a schedule. Their headers are a stored format.
+//!
+//! An expiration is a duration, by which the broker removes a message from its queue. It ends with the first copy. So the
+//! publisher also stores the deadline in a header, which retries and dead letters keep, and which consumers obey.
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -6,6 +10,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::amqp::Properties;
 use super::{HeaderValue, Headers, Message};
 use crate::error::{Error, ErrorKind, Result};
+
+/// The headers of an outbox that order a message. The first one that it has counts.
+const ORDER_KEYS: [&str; 3] = [Message::ORDER_KEY, Message::KEY, "MessageGroupId"];
 
 /// The priorities that a queue tells apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +39,25 @@ impl PriorityScale {
 
 impl Message {
     pub(crate) const PRIORITY: &str = "windlass-priority";
+
+    pub(crate) const KEY: &str = "windlass-key";
+
+    /// The header of an outbox with a key that the destination does not get.
+    pub(crate) const ORDER_KEY: &str = "windlass-order-key";
+
+    /// The headers of an outbox that name a queue, a topic and an exchange.
+    pub(crate) const DESTINATIONS: [&str; 3] =
+        ["windlass-to-queue", "windlass-to-topic", "windlass-to-exchange"];
+
+    pub(crate) const LATEST: &str = "windlass-latest";
+
+    /// The header with the deadline, in milliseconds since the Unix epoch.
+    pub(crate) const EXPIRES_AT: &str = "windlass-expires-at";
+
+    /// The header in which a copy has the `expiration` of its original on RabbitMQ.
+    pub(crate) const EXPIRATION: &str = "windlass-expiration";
+
+    pub(crate) const TICK: &str = "windlass-tick";
 
     /// Sets the [priority](crate::guide::publishing#priorities). Higher numbers are delivered first, and equal ones in
     /// the order of their publishes.
@@ -79,6 +105,7 @@ impl Message {
         self.priority().filter(|_| !self.is_in_outbox()).unwrap_or(0)
     }
 
+    /// Returns true if the message has a destination header, and so is stored in an outbox.
     pub(crate) fn is_in_outbox(&self) -> bool {
         self.first_header(Self::DESTINATIONS).is_some()
     }
@@ -112,22 +139,6 @@ impl Message {
             _ => self,
         }
     }
-}
-
-// JOINED: The key of a message.
-
-/// The headers of an outbox that order a message. The first one that it has counts.
-const ORDER_KEYS: [&str; 3] = [Message::ORDER_KEY, Message::KEY, "MessageGroupId"];
-
-impl Message {
-    pub(crate) const KEY: &str = "windlass-key";
-
-    /// The header of an outbox with a key that the destination does not get.
-    pub(crate) const ORDER_KEY: &str = "windlass-order-key";
-
-    /// The headers of an outbox that name a queue, a topic and an exchange.
-    pub(crate) const DESTINATIONS: [&str; 3] =
-        ["windlass-to-queue", "windlass-to-topic", "windlass-to-exchange"];
 
     /// Sets the key, such as an account or a tenant, by which a [keyed queue](crate::guide::ordering#keyed-queues) orders or limits
     /// its messages.
@@ -185,12 +196,6 @@ impl Message {
     pub(super) fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
         names.into_iter().find_map(|name| self.headers().get(name)?.to_text())
     }
-}
-
-// JOINED: The mark with which a message replaces those that wait for the same key.
-
-impl Message {
-    pub(crate) const LATEST: &str = "windlass-latest";
 
     /// Marks a job of which [only the latest](crate::guide::reference::ordering#run-only-the-latest-message) for its
     /// [key](Self::with_key) matters, such as "index item 7".
@@ -234,26 +239,13 @@ impl Message {
         is_marked && self.first_header(Self::DESTINATIONS).is_none()
     }
 
-    /// Removes the mark from a message that may join a line behind newer ones.
+    /// Removes the mark from a message that may be queued behind newer ones.
     pub(crate) fn without_latest(self) -> Self {
         if self.headers().get(Self::LATEST).is_none() {
             return self;
         }
         self.edit(|content| _ = content.headers.remove(Self::LATEST))
     }
-}
-
-// JOINED: The time after which a message must not be handled.
-// JOINED:
-// JOINED: An expiration is a duration, by which the broker removes a message from its queue. It ends with the first copy. So the
-// JOINED: publisher also stores the deadline in a header, which retries and dead letters keep, and which consumers obey.
-
-impl Message {
-    /// The header with the deadline, in milliseconds since the Unix epoch.
-    pub(crate) const EXPIRES_AT: &str = "windlass-expires-at";
-
-    /// The header in which a copy has the `expiration` of its original on RabbitMQ.
-    pub(crate) const EXPIRATION: &str = "windlass-expiration";
 
     /// Lets the message expire this long after it is published. Only on RabbitMQ and in memory.
     ///
@@ -348,6 +340,14 @@ impl Message {
     pub(crate) fn without_expiration(self) -> Self {
         if self.expiration().is_none() { self } else { self.edit(|content| content.expiration = None) }
     }
+
+    /// Returns the time for which a [schedule](crate::guide::reference::schedules) has published this message.
+    ///
+    /// It stays the same however late the message runs, so take the day of a report from it, and not from the clock. It is
+    /// stored in the header `windlass-tick`, as in `2027-01-08T03:00:00Z`.
+    pub fn tick(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(self.headers().get(Self::TICK)?.as_str()?).ok()
+    }
 }
 
 #[inline]
@@ -387,18 +387,4 @@ fn unsupported(operation: &'static str, cause: &str) -> Error {
     Error::new(ErrorKind::Unsupported, operation).with_message(format!(
         "{cause}; instead of `with_expiration`, put a deadline in the message, and check it in the handler"
     ))
-}
-
-// JOINED: The tick of a scheduled message.
-
-impl Message {
-    pub(crate) const TICK: &str = "windlass-tick";
-
-    /// Returns the time for which a [schedule](crate::guide::reference::schedules) has published this message.
-    ///
-    /// It stays the same however late the message runs, so take the day of a report from it, and not from the clock. It is
-    /// stored in the header `windlass-tick`, as in `2027-01-08T03:00:00Z`.
-    pub fn tick(&self) -> Option<SystemTime> {
-        humantime::parse_rfc3339(self.headers().get(Self::TICK)?.as_str()?).ok()
-    }
 }

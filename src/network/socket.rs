@@ -19,7 +19,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin> Stream for S {}
 
-/// Connects. The caller sets the time limit.
+/// Connects. The caller sets the timeout.
 pub(crate) async fn open(host: &Address, encryption: Option<&Encryption>) -> Result<Socket> {
     let stream = TcpStream::connect((host.name.as_str(), host.port)).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;

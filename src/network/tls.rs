@@ -1,4 +1,4 @@
-//! Builds the TLS settings of a client from its certificates.
+//! Builds the rustls configuration of a client from its certificates, and verifies the certificate of the server.
 
 #[cfg(any(feature = "_socket", feature = "postgres", feature = "sqs"))]
 mod errors;
@@ -28,9 +28,8 @@ pub(crate) use files::Encryption;
 use self::provider::provider;
 use super::connection::Verify;
 use crate::error::{Error, ErrorKind, Result};
-use crate::network::connection::Verify;
 
-/// The authorities of the system. They are read once, because they are in hundreds of files.
+/// The system trust store. It is read once, because it has hundreds of files.
 static SYSTEM: LazyLock<RootCertStore> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -52,7 +51,8 @@ pub(crate) enum Trust {
     FileOnly,
 }
 
-/// Returns the settings of a client that trusts its `own` certificates.
+/// Returns the configuration of a client. `own` has the certificates of `ca_file`, which serve both as authorities and as
+/// pinned certificates. `identity` is the client's certificate chain with its key.
 pub(super) fn client_config(
     versions: &Versions,
     own: Vec<CertificateDer<'static>>,
@@ -99,8 +99,7 @@ fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "load certificates").with_message(text)
 }
 
-// JOINED: Checks the certificate of a server. Unlike the default of rustls, this accepts a pinned certificate.
-
+/// Checks the certificate of a server. Unlike the default of rustls, this accepts a pinned certificate.
 #[derive(Debug)]
 struct Verifier {
     roots: RootCertStore,

@@ -122,7 +122,8 @@ impl Url {
         Ok(())
     }
 
-    /// Returns the parts that tell one system from another.
+    /// Returns the hosts, the path and the parameters that tell one broker from another. It has no login, so it may be
+    /// shown.
     pub(crate) fn location(&self) -> String {
         const NAMING: [&str; 7] = ["host", "hostaddr", "port", "dbname", "prefix", "domain", "group"];
         let hosts = self.hosts.iter().map(|host| match host.port {

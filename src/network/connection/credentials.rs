@@ -1,4 +1,4 @@
-//! A login.
+//! The user and the password that a program supplies for a connect.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
-//! The settings of a connection, and their names in URLs and environment variables.
+//! The settings of a connection, with those for TLS and compression, and their names in URLs and environment variables.
+//!
+//! A new setting needs a field, an arm in [`Settings::set`], a row in the table of [`Settings`], and, if a URL can have it,
+//! an entry in [`Settings::PARAMETERS`]. The doc comments of the fields are also their descriptions in the JSON schema.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -117,14 +120,14 @@ impl Settings {
     }
 
     fn with_variables(mut self, prefix: &str, all: impl Iterator<Item = (String, String)>) -> Result<Self> {
-        // The program `windlass` has further variables with its prefix.
-        let is_for_program = |name: &str| {
+        // The CLI has further variables with its prefix.
+        let is_for_cli = |name: &str| {
             prefix == "WINDLASS"
                 && ["ADMIN_", "DASHBOARD_", "READ_ONLY", "REGISTRY_", "TO_"]
                     .iter()
                     .any(|start| name.starts_with(start))
         };
-        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_program(name);
+        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_cli(name);
         for (name, value) in with_prefix(prefix, all).into_iter().filter(is_setting) {
             let variable = format!("{prefix}_{name}");
             let known = self.set(&name.to_lowercase(), &value);
@@ -225,15 +228,13 @@ pub(crate) fn with_prefix(
 ) -> Vec<(String, String)> {
     let ours = all
         .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.strip_prefix('_')?.to_owned(), value)));
-    let is_of_kubernetes = |name: &str, value: &str| {
+    let is_from_kubernetes = |name: &str, value: &str| {
         name == "PORT" && value.contains("://") || name.starts_with("PORT_") || name.starts_with("SERVICE_")
     };
-    let mut ours: Vec<_> = ours.filter(|(name, value)| !is_of_kubernetes(name, value)).collect();
+    let mut ours: Vec<_> = ours.filter(|(name, value)| !is_from_kubernetes(name, value)).collect();
     ours.sort();
     ours
 }
-
-// JOINED: The setting that compresses published payloads.
 
 /// The algorithm with which a broker [compresses new payloads](crate::guide::reference::connecting#compression).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -286,8 +287,6 @@ impl Compression {
         )))
     }
 }
-
-// JOINED: The settings of an encrypted connection.
 
 /// Certificates for an encrypted connection. The files are read again at each connect.
 ///
