@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::compression::{label_words, plain_body_within};
+use super::compression::{charset_in_encoding, plain_body_within};
 use crate::error::BoxError;
 use crate::error::text::Charset;
 use crate::message::Message;
@@ -15,7 +15,7 @@ impl Charset {
     /// If the content type has an unknown charset.
     pub fn of(message: &Message) -> Result<Self, BoxError> {
         let Some(label) = message.content_type().and_then(parameter) else {
-            return Ok(in_content_encoding(message).unwrap_or(Self::UTF_8));
+            return Ok(charset_in_encoding(message).unwrap_or(Self::UTF_8));
         };
         Self::named(label).ok_or_else(|| {
             format!(
@@ -40,10 +40,6 @@ pub(super) fn declares_utf_8(message: &Message) -> bool {
         Some(label) => Charset::named(label) == Some(Charset::UTF_8),
         None => content_type == "application/json",
     })
-}
-
-pub(super) fn in_content_encoding(message: &Message) -> Option<Charset> {
-    label_words(message.content_encoding()?).find_map(Charset::named)
 }
 
 /// Returns the text of `body`, which is the decompressed body of the message.
@@ -72,7 +68,7 @@ pub(crate) fn readable_body(message: &Message, max_bytes: usize) -> Result<Cow<'
 
 /// Replaces the label of another charset, for a message whose body has become UTF-8.
 pub(crate) fn labelled_as_utf_8(mut message: Message) -> Message {
-    if in_content_encoding(&message).is_some_and(|charset| charset != Charset::UTF_8) {
+    if charset_in_encoding(&message).is_some_and(|charset| charset != Charset::UTF_8) {
         message = message.without_content_encoding();
     }
     let content_type = message.content_type().unwrap_or_default();

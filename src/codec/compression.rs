@@ -1,4 +1,7 @@
-//! Decompresses a body as its label says, within a limit of size.
+//! Decompresses a body as its label says, within a size limit.
+//!
+//! The label is the content encoding, or else one of [`HEADERS`]. Each format has a child module behind its feature.
+//! Compressing for a publish is in `broker/publishing.rs`.
 
 #[cfg(any(feature = "gzip", feature = "lz4", feature = "zstd"))]
 mod bounded;
@@ -7,13 +10,12 @@ mod gzip;
 #[cfg(feature = "lz4")]
 pub(super) mod lz4;
 #[cfg(any(feature = "gzip", feature = "lz4"))]
-pub(super) mod stream;
+mod stream;
 #[cfg(feature = "zstd")]
 mod zstd;
 
 use std::borrow::Cow;
 
-use super::charset;
 use crate::error::BoxError;
 use crate::error::text::Charset;
 use crate::message::Message;
@@ -26,8 +28,6 @@ const IDENTITY: &str = "identity";
 /// The headers in which other clients name the compression. Python's kombu uses the last one, with a media type.
 const HEADERS: [&str; 4] = ["content-encoding", "content_encoding", "contentEncoding", "compression"];
 
-#[cfg(feature = "lz4")]
-pub(super) const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 /// A format of compressed bodies.
@@ -93,7 +93,7 @@ impl Format {
             #[cfg(feature = "zstd")]
             Self::Zstd => zstd::decompress(body, max_bytes),
             #[cfg(feature = "lz4")]
-            Self::Lz4(label) => super::lz4::decompress(label, body, max_bytes),
+            Self::Lz4(label) => lz4::decompress(label, body, max_bytes),
             #[allow(unreachable_patterns)] // with all three features
             _ => {
                 let (name, feature) = (self.name(), if self == Self::Deflate { "gzip" } else { self.name() });
@@ -112,6 +112,11 @@ pub(super) fn label_words(label: &str) -> impl Iterator<Item = &str> {
     label.split([',', ':', ';']).map(str::trim)
 }
 
+/// Returns the charset that the content encoding names, as in `gzip:UTF-16`.
+pub(super) fn charset_in_encoding(message: &Message) -> Option<Charset> {
+    label_words(message.content_encoding()?).find_map(Charset::named)
+}
+
 /// Checks the method, the window and the checksum in the first two bytes (RFC 1950).
 fn has_zlib_header(body: &[u8]) -> bool {
     body.first_chunk().is_some_and(|&[method, flags]| {
@@ -127,7 +132,7 @@ pub(crate) fn plain_body(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
 /// Returns the message with its decompressed body, for an inner codec. It keeps the charset of its content encoding.
 pub(super) fn with_plain_body(message: &Message, plain: Vec<u8>) -> Message {
     let plain = message.clone().with_body(plain);
-    match charset::in_content_encoding(message).filter(|charset| *charset != Charset::UTF_8) {
+    match charset_in_encoding(message).filter(|charset| *charset != Charset::UTF_8) {
         Some(charset) => plain.with_content_encoding(format!("{IDENTITY}:{}", charset.name())),
         None => plain.with_content_encoding(IDENTITY),
     }

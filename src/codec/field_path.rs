@@ -1,7 +1,7 @@
 //! Finds the field at which a JSON payload is invalid, and leaves out the names that are part of its data.
 //!
 //! The keys of a map, and the fields that a type does not know, can be private. serde_path_to_error reports them like any
-//! field, so this file also notes which names the type declares.
+//! field, so this file also records which names the type declares.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -26,7 +26,7 @@ pub(super) fn find_field<T: DeserializeOwned>(json: &[u8]) -> Option<String> {
     let (mut track, declared) = (Track::new(), Names::default());
     let mut json = serde_json::Deserializer::from_slice(json);
     let tracking = serde_path_to_error::Deserializer::new(&mut json, &mut track);
-    T::deserialize(Noting(tracking, &declared)).err()?;
+    T::deserialize(NameRecorder(tracking, &declared)).err()?;
     describe(&track.path(), &declared.borrow())
 }
 
@@ -49,19 +49,20 @@ fn describe(path: &Path, declared: &HashSet<&str>) -> Option<String> {
     has_place.then(|| shorten(&text, LONGEST_PATH))
 }
 
-/// Stands between a type and its deserializer, in each of serde's roles, and notes the fields and variants that pass.
-struct Noting<'a, X>(X, &'a Names);
+/// Stands between a type and its deserializer, in each of serde's roles, and records the declared
+/// fields and variants.
+struct NameRecorder<'a, X>(X, &'a Names);
 
 /// Implements methods of `Deserializer` whose last argument is the visitor.
 macro_rules! pass_requests {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, D::Error> {
-            self.0.$method($($argument,)* Noting(visitor, self.1))
+            self.0.$method($($argument,)* NameRecorder(visitor, self.1))
         }
     )*};
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Noting<'_, D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for NameRecorder<'_, D> {
     type Error = D::Error;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -71,7 +72,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Noting<'_, D> {
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         self.1.borrow_mut().extend(fields);
-        self.0.deserialize_struct(name, fields, Noting(visitor, self.1))
+        self.0.deserialize_struct(name, fields, NameRecorder(visitor, self.1))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -81,7 +82,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Noting<'_, D> {
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         self.1.borrow_mut().extend(variants);
-        self.0.deserialize_enum(name, variants, Noting(visitor, self.1))
+        self.0.deserialize_enum(name, variants, NameRecorder(visitor, self.1))
     }
 
     pass_requests! {
@@ -105,7 +106,7 @@ macro_rules! pass_values {
     )*};
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Noting<'_, V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for NameRecorder<'_, V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -122,65 +123,65 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Noting<'_, V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(Noting(inner, self.1))
+        self.0.visit_some(NameRecorder(inner, self.1))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(Noting(inner, self.1))
+        self.0.visit_newtype_struct(NameRecorder(inner, self.1))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<V::Value, A::Error> {
-        self.0.visit_seq(Noting(elements, self.1))
+        self.0.visit_seq(NameRecorder(elements, self.1))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(Noting(entries, self.1))
+        self.0.visit_map(NameRecorder(entries, self.1))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variants: A) -> Result<V::Value, A::Error> {
-        self.0.visit_enum(Noting(variants, self.1))
+        self.0.visit_enum(NameRecorder(variants, self.1))
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Noting<'_, S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for NameRecorder<'_, S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Noting(deserializer, self.1))
+        self.0.deserialize(NameRecorder(deserializer, self.1))
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Noting<'_, A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for NameRecorder<'_, A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Noting(seed, self.1))
+        self.0.next_element_seed(NameRecorder(seed, self.1))
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Noting<'_, A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for NameRecorder<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_key_seed(Noting(seed, self.1))
+        self.0.next_key_seed(NameRecorder(seed, self.1))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.next_value_seed(Noting(seed, self.1))
+        self.0.next_value_seed(NameRecorder(seed, self.1))
     }
 }
 
-impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Noting<'a, A> {
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for NameRecorder<'a, A> {
     type Error = A::Error;
-    type Variant = Noting<'a, A::Variant>;
+    type Variant = NameRecorder<'a, A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let (name, variant) = self.0.variant_seed(seed)?;
-        Ok((name, Noting(variant, self.1)))
+        Ok((name, NameRecorder(variant, self.1)))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Noting<'_, A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for NameRecorder<'_, A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
@@ -188,11 +189,11 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Noting<'_, A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(Noting(seed, self.1))
+        self.0.newtype_variant_seed(NameRecorder(seed, self.1))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, A::Error> {
-        self.0.tuple_variant(length, Noting(visitor, self.1))
+        self.0.tuple_variant(length, NameRecorder(visitor, self.1))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -201,6 +202,6 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Noting<'_, A> {
         visitor: V,
     ) -> Result<V::Value, A::Error> {
         self.1.borrow_mut().extend(fields);
-        self.0.struct_variant(fields, Noting(visitor, self.1))
+        self.0.struct_variant(fields, NameRecorder(visitor, self.1))
     }
 }

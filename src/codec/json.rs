@@ -1,3 +1,7 @@
+//! Encodes and decodes JSON: the [`Json`] codec, the default decoding of consumers, and the JSON methods of [`Message`].
+//!
+//! Errors go to the log, so they name the field (`field_path.rs`) and never quote its value (`redacted.rs`).
+
 use std::any::TypeId;
 use std::borrow::Cow;
 
@@ -11,7 +15,7 @@ use super::field::{find, text};
 use super::field_path::find_field;
 use super::schema_id::SPRING_BATCH;
 use super::size::{MAX_BYTES, check_size};
-use super::{Codec, Json, decode_by_default, json_error, json_of};
+use super::{Codec, Json, json_error};
 use crate::error::text::Charset;
 use crate::error::{BoxError, Error, ErrorKind, Result};
 use crate::message::Message;
@@ -23,6 +27,46 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         decode(message)
+    }
+}
+
+impl Message {
+    /// Creates a message with a JSON body and a random id.
+    ///
+    /// ```
+    /// let message = windlass::Message::json(&["lamp", "desk"])?.with_kind("order.created");
+    /// assert_eq!(message.body(), r#"["lamp","desk"]"#);
+    /// # Ok::<(), windlass::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if JSON cannot express the payload, such as a map whose keys are lists.
+    pub fn json<T: serde::Serialize + ?Sized>(payload: &T) -> Result<Self> {
+        let body = serde_json::to_vec(payload)
+            .map_err(|error| Error::new(ErrorKind::Invalid, "encode").with_source(error));
+        Ok(Self::new(body?).with_content_type("application/json"))
+    }
+
+    /// Decodes a JSON body, such as that of a [reply](crate::Broker::request), as a consumer does.
+    ///
+    /// ```
+    /// assert_eq!(windlass::Message::new("[2, 3]").payload::<Vec<u8>>()?, [2, 3]);
+    /// # Ok::<(), windlass::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the body does not match the type.
+    #[doc(alias("decode", "deserialize", "parse"))]
+    pub fn payload<T: serde::de::DeserializeOwned + 'static>(&self) -> Result<T> {
+        decode_by_default(self).map_err(|error| Error::new(ErrorKind::Invalid, "decode").with_source(error))
+    }
+
+    /// Returns a field of the JSON body as text. `None` if it is missing or null.
+    pub(crate) fn field(&self, path: &str) -> Result<Option<String>, BoxError> {
+        let json = json_of(self)?;
+        Ok(find(&json, path)?.map(text).transpose()?)
     }
 }
 
@@ -134,47 +178,5 @@ fn explain(
     match find_field(json) {
         None => format!("invalid JSON: {error}").into(),
         Some(path) => format!("invalid JSON at `{path}`: {error}").into(),
-    }
-}
-
-// JOINED: The methods of [`Message`] that encode and decode JSON.
-
-impl Message {
-    /// Creates a message with a JSON body and a random id.
-    ///
-    /// ```
-    /// let message = windlass::Message::json(&["lamp", "desk"])?.with_kind("order.created");
-    /// assert_eq!(message.body(), r#"["lamp","desk"]"#);
-    /// # Ok::<(), windlass::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if JSON cannot express the payload, such as a map whose keys are lists.
-    pub fn json<T: serde::Serialize + ?Sized>(payload: &T) -> Result<Self> {
-        let body = serde_json::to_vec(payload)
-            .map_err(|error| Error::new(ErrorKind::Invalid, "encode").with_source(error));
-        Ok(Self::new(body?).with_content_type("application/json"))
-    }
-
-    /// Decodes a JSON body, such as that of a [reply](crate::Broker::request), as a consumer does.
-    ///
-    /// ```
-    /// assert_eq!(windlass::Message::new("[2, 3]").payload::<Vec<u8>>()?, [2, 3]);
-    /// # Ok::<(), windlass::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the body does not match the type.
-    #[doc(alias("decode", "deserialize", "parse"))]
-    pub fn payload<T: serde::de::DeserializeOwned + 'static>(&self) -> Result<T> {
-        decode_by_default(self).map_err(|error| Error::new(ErrorKind::Invalid, "decode").with_source(error))
-    }
-
-    /// Returns a field of the JSON body as text. `None` if it is missing or null.
-    pub(crate) fn field(&self, path: &str) -> Result<Option<String>, BoxError> {
-        let json = json_of(self)?;
-        Ok(find(&json, path)?.map(text).transpose()?)
     }
 }

@@ -1,16 +1,15 @@
+//! The codec that compresses the bodies of another one with lz4. `compression/lz4.rs` has the decoder, which all codecs use.
+
 use std::borrow::Cow;
 
-use lz4_flex::block::{compress_prepend_size, decompress_into};
+use lz4_flex::block::compress_prepend_size;
 
 use super::Codec;
-use super::charset::in_content_encoding;
-use super::compression::{LZ4_MAGIC, MAX_BYTES, label_words, with_plain_body};
+use super::compression::lz4::{check_size, decompress};
+use super::compression::{MAX_BYTES, charset_in_encoding, label_words, with_plain_body};
 use crate::error::BoxError;
 use crate::error::text::Charset;
 use crate::message::Message;
-
-/// The number of bytes that one compressed byte can stand for.
-const MAX_RATIO: usize = 255;
 
 /// Compresses the bodies of another codec, and sets the content encoding `lz4`.
 ///
@@ -94,7 +93,7 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
             )
             .into());
         }
-        if let Some(charset) = in_content_encoding(&message).filter(|charset| *charset != Charset::UTF_8) {
+        if let Some(charset) = charset_in_encoding(&message).filter(|charset| *charset != Charset::UTF_8) {
             return Err(format!(
                 "`lz4` would replace the content encoding `{}` of the inner codec; put that charset into the \
                  content type",
@@ -134,54 +133,4 @@ fn compression(message: &Message) -> Option<&str> {
         |word| PLAIN.iter().any(|plain| plain.eq_ignore_ascii_case(word)) || Charset::named(word).is_some();
     let label = message.content_encoding()?.trim();
     (!label_words(label).all(is_plain)).then_some(label)
-}
-
-fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
-    if bytes > max {
-        return Err(format!(
-            "the body has {bytes} bytes, which exceeds the limit of {max}; send smaller messages, or raise \
-             the codec's `max_bytes`"
-        )
-        .into());
-    }
-    Ok(())
-}
-
-pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
-    let is = |name| label.eq_ignore_ascii_case(name);
-    if is("lz4-frame") || is("lz4") && body.starts_with(LZ4_MAGIC) {
-        super::compression::lz4::decompress(body, max_bytes)
-    } else if is("lz4") || is("lz4-block") {
-        decompress_block(body, max_bytes)
-    } else {
-        Err(format!("the body is compressed as `{label}`, expected `lz4`").into())
-    }
-}
-
-/// Checks the length in the body before allocating memory.
-fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
-    let (length, block) = body
-        .split_first_chunk::<4>()
-        .ok_or("the lz4 body is too short to contain its length prefix; check the producer")?;
-    let length = usize::try_from(u32::from_le_bytes(*length))?;
-    if length > block.len().saturating_mul(MAX_RATIO) {
-        return Err(format!(
-            "the lz4 block of {} bytes is too short to decompress to its stated length of {length} bytes; \
-             check that the producer compresses the body",
-            block.len()
-        )
-        .into());
-    }
-    check_size(length, max_bytes)?;
-    let mut plain = vec![0; length];
-    let written = decompress_into(block, &mut plain)
-        .map_err(|error| format!("invalid lz4 block, so the body is corrupt or not lz4: {error}"))?;
-    if written != length {
-        return Err(format!(
-            "the lz4 body decompresses to {written} bytes, but its length prefix says {length}; check the \
-             producer"
-        )
-        .into());
-    }
-    Ok(plain)
 }

@@ -11,6 +11,8 @@ use crate::error::text::shorten;
 use crate::error::{BoxError, Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 
+// The rules for queue names, and their errors, are also in this file, because brokers, drivers and tools share them.
+
 /// The suffix of an empty RabbitMQ queue that exists while a consumer retries all its messages.
 #[cfg(any(feature = "admin", feature = "json", feature = "rabbitmq"))]
 pub(crate) const FAILING_MARKER: &str = ".wait.failing";
@@ -27,6 +29,12 @@ pub(crate) const LOCK_MARKER: &str = ".wait.lock";
 /// The suffix of a RabbitMQ queue that exists while retries wait in a consumer. Its message has their attempts.
 #[cfg(any(feature = "admin", feature = "amqp10", feature = "json", feature = "rabbitmq"))]
 pub(crate) const RETRY_MARKER: &str = ".wait.attempts";
+
+/// The longest queue name in bytes. It leaves room for the suffixes of dead-letter and wait queues on brokers that
+/// take at most 255.
+const LONGEST_NAME: usize = 237;
+
+const DEAD_LETTER_SUFFIX: &str = ".dlq";
 
 #[cfg(any(feature = "admin", feature = "json"))]
 pub(crate) fn is_marker(queue: &str) -> bool {
@@ -318,10 +326,6 @@ impl<T, C> fmt::Debug for Topic<T, C> {
     }
 }
 
-/// The longest queue name in bytes. It leaves room for the suffixes of dead-letter and wait queues on brokers that
-/// take at most 255.
-const LONGEST_NAME: usize = 237;
-
 /// Returns an error if a broker would refuse the name.
 pub(crate) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     let text = match name.len() {
@@ -364,8 +368,6 @@ pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
     };
     Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)
 }
-
-const DEAD_LETTER_SUFFIX: &str = ".dlq";
 
 /// Returns the default name of the queue for the dead letters of `queue`. For a dead-letter queue, this is the same name.
 pub(crate) fn dead_letter_queue(queue: &str) -> String {

@@ -5,14 +5,14 @@
 use crate::error::BoxError;
 
 /// The size below which a smaller buffer saves nothing.
-pub(super) const MIN_ROOM: usize = 16 * 1024;
+pub(super) const MIN_CAPACITY: usize = 16 * 1024;
 
 /// Returns an empty buffer. Pages that are never written cost no memory.
-pub(super) fn buffer(room: usize) -> Result<Vec<u8>, BoxError> {
+pub(super) fn buffer(capacity: usize) -> Result<Vec<u8>, BoxError> {
     let mut buffer = Vec::new();
-    buffer.try_reserve_exact(room).map_err(|_| {
+    buffer.try_reserve_exact(capacity).map_err(|_| {
         format!(
-            "failed to allocate {room} bytes to decompress the body; give the process more memory, or lower \
+            "failed to allocate {capacity} bytes to decompress the body; give the process more memory, or lower \
              `max_bytes`"
         )
     })?;

@@ -16,21 +16,21 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
         return Err(bounded::too_large(max_bytes));
     }
     let mut context = DCtx::try_create().ok_or("failed to allocate memory to decompress zstd")?;
-    let mut too_small = body.len().saturating_mul(8).max(bounded::MIN_ROOM - 1);
+    let mut too_small = body.len().saturating_mul(8).max(bounded::MIN_CAPACITY - 1);
     loop {
-        let mut room = max_bytes;
-        while room / STEP > too_small {
-            room /= STEP;
+        let mut capacity = max_bytes;
+        while capacity / STEP > too_small {
+            capacity /= STEP;
         }
-        let mut plain = bounded::buffer(room)?;
+        let mut plain = bounded::buffer(capacity)?;
         match context.decompress(&mut plain, body) {
             Ok(_) => return Ok(plain),
             Err(code) if !zstd_safe::is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => {
                 let error = zstd_safe::get_error_name(code);
                 return Err(format!("invalid zstd: {error}; check the content encoding").into());
             }
-            Err(_) if room == max_bytes => return Err(bounded::too_large(max_bytes)),
-            Err(_) => too_small = room,
+            Err(_) if capacity == max_bytes => return Err(bounded::too_large(max_bytes)),
+            Err(_) => too_small = capacity,
         }
     }
 }

@@ -25,10 +25,11 @@ const MAX_FAILURES: usize = 1_000;
 const MAX_REQUESTS: usize = 32;
 
 /// The time for which a failure is repeated without a request.
-const PAUSE: Duration = Duration::from_secs(1);
+const FAILURE_TTL: Duration = Duration::from_secs(1);
 
 type Lookup<S> = BoxFuture<'static, Result<Arc<S>>>;
 
+/// The schemas of one registry context. Concurrent callers for one id share a request. `state` is never locked across it.
 pub(super) struct Cache<S> {
     pub(super) client: Client,
     requests: Semaphore,
@@ -38,11 +39,11 @@ pub(super) struct Cache<S> {
 /// Failures are kept apart from schemas, so that bad ids cannot evict good ones.
 struct State<S> {
     schemas: LruCache<SchemaId, Arc<S>>,
-    /// Each failure, with the end of its pause.
+    /// Each failure, with the end of its [`FAILURE_TTL`].
     failures: HashMap<SchemaId, (Error, Instant)>,
     /// The callers own and poll a lookup. So there is no task, and a lookup ends with its last caller.
     lookups: HashMap<SchemaId, WeakShared<Lookup<S>>>,
-    /// The error of the latest lookup and the end of its pause, if that lookup has timed out.
+    /// The error of the latest lookup and the end of its [`FAILURE_TTL`], if it has timed out. It applies to all ids.
     timeout: Option<(Error, Instant)>,
     /// The time of the first lookup of an outage.
     down_since: Option<Instant>,
@@ -95,7 +96,7 @@ impl<S: Schema> Cache<S> {
     fn join_or_start(self: &Arc<Self>, state: &mut State<S>, id: SchemaId) -> Result<Shared<Lookup<S>>> {
         state.lookups.retain(|_, lookup| lookup.upgrade().is_some());
         // A registry that hangs would occupy every worker, and hold up the records whose schemas are known. So after
-        // the pause, one caller tries again while the others fail at once. An older timeout is no evidence.
+        // `FAILURE_TTL`, one caller tries again while the others fail at once. An older timeout is no evidence.
         if let Some((error, end)) = &state.timeout {
             let now = self.client.clock.now();
             if now < *end || !state.lookups.is_empty() && now < after(*end, self.client.timeout) {
@@ -116,7 +117,7 @@ impl<S: Schema> Cache<S> {
             let _permit = self.requests.acquire().await;
             self.client.fetch(id).await.map(Arc::new)
         };
-        let result = self.client.in_time(request).await;
+        let result = self.client.with_timeout(request).await;
         let (mut state, now) = (self.lock(), self.client.clock.now());
         let result = state.follow_outage(result, now);
         state.record(id, &result, now);
@@ -161,7 +162,7 @@ impl<S> State<S> {
                 self.schemas.insert(id, Arc::clone(schema));
             }
             Err(error) => {
-                let failure = (error.clone(), after(now, PAUSE));
+                let failure = (error.clone(), after(now, FAILURE_TTL));
                 if error.kind() == ErrorKind::Timeout {
                     self.timeout = Some(failure);
                 } else if self.failures.len() < MAX_FAILURES {

@@ -1,4 +1,7 @@
 //! The codec for Protocol Buffers with a schema in the registry.
+//!
+//! After the schema id, a record has *message indexes*, which say which message type of the `.proto` file it contains. prost
+//! decodes the data, so the schema is parsed only as far as is needed to map those indexes to names ([`Outline`]).
 
 use std::sync::Arc;
 use std::{fmt, iter};
@@ -6,14 +9,19 @@ use std::{fmt, iter};
 use super::cache::Cache;
 use super::client::{Client, SchemaRegistry};
 use super::frame::{self, Frame};
-use super::schema::{CANNOT_PUBLISH, Registered};
+use super::schema::{CANNOT_PUBLISH, Registered, Schema};
 use super::varint;
 use crate::codec::Codec;
-use crate::codec::confluent::schema::Schema;
 use crate::codec::optional::refuse_tombstone;
 use crate::codec::protobuf::parse;
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::message::Message;
+
+/// The deepest nesting of messages.
+const MAX_DEPTH: usize = 64;
+
+/// The limit for a name and for the package, in bytes. Each message has a copy of the names around it.
+const MAX_NAME: usize = 1_024;
 
 /// Protocol Buffers with a schema in a [`SchemaRegistry`], with the types of prost. Needs the feature
 /// `confluent-protobuf`.
@@ -92,7 +100,7 @@ impl ConfluentProtobuf {
         }
         let Record { frame: Frame { id, .. }, indexes, .. } =
             Record::read(message).map_err(frame::invalid)?;
-        let reason = match meaning(&*self.cache.fetch(id).await?, &indexes) {
+        let reason = match message_name(&*self.cache.fetch(id).await?, &indexes) {
             Ok(Some(name)) => return Ok(Some(name.into())),
             Ok(None) => format!(
                 "no message type matches the record's message indexes {indexes:?}; check the producer"
@@ -119,7 +127,7 @@ impl ConfluentProtobuf {
             let text = format!("schema {id} has no message `{}`; use one of {}", self.name, schema.names());
             self.cache.client.error(ErrorKind::Invalid, text)
         })?;
-        meaning(schema, indexes).map_err(|reason| {
+        message_name(schema, indexes).map_err(|reason| {
             self.cache.client.error(ErrorKind::Invalid, format!("in schema {id}, {reason}"))
         })?;
         let mut prefix = frame::start(*id);
@@ -134,11 +142,12 @@ impl ConfluentProtobuf {
     ) -> Result<T, BoxError> {
         let Record { frame, indexes, start } = record;
         let (id, name) = (frame.id, &self.name);
-        let found = match meaning(outline, indexes).map_err(|reason| format!("in schema {id}, {reason}"))? {
-            Some(found) if found == &**name => return parse(&frame.payload()[*start..]),
-            Some(found) => format!("`{found}`"),
-            None => format!("an unknown message type (indexes {indexes:?})"),
-        };
+        let found =
+            match message_name(outline, indexes).map_err(|reason| format!("in schema {id}, {reason}"))? {
+                Some(found) if found == &**name => return parse(&frame.payload()[*start..]),
+                Some(found) => format!("`{found}`"),
+                None => format!("an unknown message type (indexes {indexes:?})"),
+            };
         Err(format!(
             "the record contains {found} from schema {id}, expected `{name}`; check the name in \
              `ConfluentProtobuf::new`"
@@ -149,14 +158,14 @@ impl ConfluentProtobuf {
     /// Returns the indexes of a message, and the messages that a reader can take them for. Needs no registry.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn locate(schema: &str, name: &str) -> Result<(Vec<usize>, Vec<String>), String> {
-        let outline = <Outline as super::schema::Schema>::parse(schema, &[])?;
+        let outline = <Outline as Schema>::parse(schema, &[])?;
         let indexes = outline.indexes_of(name).ok_or_else(|| outline.names())?;
         Ok((indexes.to_vec(), outline.names_at(indexes).map(str::to_owned).collect()))
     }
 }
 
 /// Returns the name of the message with these indexes. Fails if clients use them for different messages.
-fn meaning<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str>, String> {
+fn message_name<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str>, String> {
     let mut names = outline.names_at(indexes);
     match (names.next(), names.next()) {
         (Some(first), Some(second)) => Err(format!(
@@ -238,16 +247,10 @@ fn write_indexes(indexes: &[usize], out: &mut Vec<u8>) {
     indexes.iter().for_each(|index| varint::write_size(*index, out));
 }
 
-// JOINED: Finds the names and the positions of the messages in a `.proto` file. The registry has checked the rest.
-
-/// The deepest nesting of messages.
-const MAX_DEPTH: usize = 64;
-
-/// The limit for a name and for the package, in bytes. Each message has a copy of the names around it.
-const MAX_NAME: usize = 1_024;
-
+/// The names and the positions of the messages in a `.proto` file. The registry has checked the rest.
 struct Outline(Vec<Declared>);
 
+/// A message type in a `.proto` file.
 struct Declared {
     /// The name with the package and the outer messages.
     name: String,

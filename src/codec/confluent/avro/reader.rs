@@ -20,13 +20,23 @@ use super::mismatch::Mismatch;
 use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
 use crate::codec::confluent::varint;
 
-type Result<T> = std::result::Result<T, Mismatch>;
-type Variants = &'static [&'static str];
-
 /// serde reports an error in its buffer without the field, so this advice cannot be sure of the cause.
 const DEFAULT_FORMS: &str = "if this concerns a date, a time, a decimal or a UUID inside `flatten`, `tag` or \
                              `untagged`, use an integer for a date or a time and text for the others, or \
                              read the field in a plain struct";
+
+/// The limit for items without bytes, such as `null`, in the arrays of one body. Its size limits all other items.
+const MAX_EMPTY_ITEMS: usize = 65_536;
+
+/// The further fields without bytes that a body may have for each of its bytes.
+const EMPTY_FIELDS_PER_BYTE: usize = 8;
+
+/// The limit for the texts of the decimals in one body. A decimal of 2 bytes can have 257 as text.
+const MAX_DECIMAL_MIB: usize = 128;
+
+type Result<T> = std::result::Result<T, Mismatch>;
+
+type Variants = &'static [&'static str];
 
 pub(super) fn read<T: DeserializeOwned>(types: &Types, bytes: &[u8]) -> Result<T> {
     let mut input = Input::new(types, bytes, Times::Numbers);
@@ -39,7 +49,97 @@ pub(super) fn read<T: DeserializeOwned>(types: &Types, bytes: &[u8]) -> Result<T
     })
 }
 
+/// The form of dates and times for a type that does not ask for one.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Times {
+    Numbers,
+    /// ISO 8601, or the number if it is out of range.
+    Text,
+}
+
+/// The rest of a body that is being read, with the limits that keep a small body from taking much time or memory.
+pub(super) struct Input<'a> {
+    pub(super) types: &'a Types,
+    pub(super) bytes: &'a [u8],
+    /// The numbers of items and of fields without bytes that may still follow.
+    pub(super) empty_items: usize,
+    pub(super) empty_fields: usize,
+    /// The bytes that the decimals so far have as text.
+    decimal_bytes: usize,
+    pub(super) times: Times,
+    /// True once a type has got a date, a time, a decimal or a UUID without asking for a form.
+    pub(super) has_used_default_form: bool,
+}
+
 impl<'a> Input<'a> {
+    pub(super) fn new(types: &'a Types, bytes: &'a [u8], times: Times) -> Self {
+        let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
+        Self {
+            types,
+            bytes,
+            empty_items: MAX_EMPTY_ITEMS,
+            empty_fields,
+            decimal_bytes: 0,
+            times,
+            has_used_default_form: false,
+        }
+    }
+
+    pub(super) fn count_decimal(&mut self, text: &str) -> Result<()> {
+        self.decimal_bytes += text.len();
+        if self.decimal_bytes <= MAX_DECIMAL_MIB << 20 {
+            return Ok(());
+        }
+        Err(Mismatch::new(format_args!(
+            "the record's decimals need more than {MAX_DECIMAL_MIB} MiB as text; read them unconverted, as \
+             `Vec<u8>` in a plain struct"
+        )))
+    }
+
+    pub(super) fn long(&mut self) -> Result<i64> {
+        varint::read(&mut self.bytes).ok_or_else(|| {
+            Mismatch::new("the body is corrupt: a number is incomplete or too long; check the producer")
+        })
+    }
+
+    /// Reads the index of a union branch or an enum symbol, and returns that one of `choices`.
+    pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
+        let index = self.long()?;
+        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
+        choice.ok_or_else(|| {
+            Mismatch::new(format_args!(
+                "the {what} index {index} is out of range for this schema; check the producer"
+            ))
+        })
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
+        let left = self.bytes.len();
+        let taken = self.bytes.split_off(..length);
+        taken.ok_or_else(|| {
+            Mismatch::new(format_args!(
+                "the body is truncated or corrupt: a value needs {length} bytes, but only {left} are left; \
+                 check the producer"
+            ))
+        })
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(Mismatch::new)
+    }
+
+    /// Reads a length, and then that many bytes.
+    pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
+        let length = self.long()?.try_into().map_err(|_| {
+            Mismatch::new("the body is corrupt: a length is out of range; check the producer")
+        })?;
+        self.take(length)
+    }
+
+    pub(super) fn text(&mut self) -> Result<&'a str> {
+        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8; check the producer"))
+    }
+
     /// Reads the whole body.
     pub(super) fn read<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
         let value = seed.deserialize(self.value(self.types.root(), 0)?)?;
@@ -66,9 +166,22 @@ impl<'a> Input<'a> {
     }
 }
 
+/// Takes one from the allowance for values without bytes. Fails if it is used up.
+pub(super) fn count_empty(left: &mut usize) -> Result<()> {
+    let too_many = || {
+        Mismatch::new(format_args!(
+            "the record exceeds the limit of {MAX_EMPTY_ITEMS} empty items, such as `null` in an array; \
+             check the producer"
+        ))
+    };
+    *left = left.checked_sub(1).ok_or_else(too_many)?;
+    Ok(())
+}
+
 /// The deserializer of one value, whose type is not a union.
 struct Reader<'i, 'a> {
     input: &'i mut Input<'a>,
+    /// The Avro type of the value.
     of: &'a Type,
     depth: usize,
     /// The branches of the union around the value, until a variant has been chosen for it.
@@ -213,7 +326,7 @@ impl<'a> Reader<'_, 'a> {
     /// Refuses a struct that is named after another record of the union, because their fields can be the same.
     fn check_struct(&self, name: &str) -> Result<()> {
         let mut branches = self.branches.iter().map(|branch| &self.input.types[*branch]);
-        let is_named = |of: &Type| matches!(of.kind, Kind::Record(_)) && of.likeness(name).is_some();
+        let is_named = |of: &Type| matches!(of.kind, Kind::Record(_)) && of.name_match(name).is_some();
         if matches!(self.of.kind, Kind::Null) || is_named(self.of) || !branches.any(is_named) {
             return Ok(());
         }
@@ -378,7 +491,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
         // In `Deleted(Created)`, the outer name counts.
-        let branches = if self.of.likeness(name).is_some() && matches!(self.of.kind, Kind::Record(_)) {
+        let branches = if self.of.name_match(name).is_some() && matches!(self.of.kind, Kind::Record(_)) {
             &[]
         } else {
             self.branches
@@ -466,6 +579,7 @@ impl<'de> MapAccess<'de> for Items<'_, '_> {
     }
 }
 
+/// The fields of a record, in the order of the schema.
 struct Fields<'i, 'a> {
     input: &'i mut Input<'a>,
     left: slice::Iter<'a, Field>,
@@ -543,119 +657,7 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
     }
 }
 
-// JOINED: The rest of a body that is being read, with its numbers, lengths and limits.
-
-/// The limit for items without bytes, such as `null`, in the arrays of one body. Its size limits all other items.
-const MAX_EMPTY_ITEMS: usize = 65_536;
-
-/// The further fields without bytes that a body may have for each of its bytes.
-const EMPTY_FIELDS_PER_BYTE: usize = 8;
-
-/// The limit for the texts of the decimals in one body. A decimal of 2 bytes can have 257 as text.
-const MAX_DECIMAL_MIB: usize = 128;
-
-/// The form of dates and times for a type that does not ask for one.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Times {
-    Numbers,
-    /// ISO 8601, or the number if it is out of range.
-    Text,
-}
-
-pub(super) struct Input<'a> {
-    pub(super) types: &'a Types,
-    pub(super) bytes: &'a [u8],
-    /// The numbers of items and of fields without bytes that may still follow.
-    pub(super) empty_items: usize,
-    pub(super) empty_fields: usize,
-    /// The bytes that the decimals so far have as text.
-    decimal_bytes: usize,
-    pub(super) times: Times,
-    /// True once a type has got a date, a time, a decimal or a UUID without asking for a form.
-    pub(super) has_used_default_form: bool,
-}
-
-pub(super) fn count_empty(left: &mut usize) -> Result<()> {
-    let too_many = || {
-        Mismatch::new(format_args!(
-            "the record exceeds the limit of {MAX_EMPTY_ITEMS} empty items, such as `null` in an array; \
-             check the producer"
-        ))
-    };
-    *left = left.checked_sub(1).ok_or_else(too_many)?;
-    Ok(())
-}
-
-impl<'a> Input<'a> {
-    pub(super) fn new(types: &'a Types, bytes: &'a [u8], times: Times) -> Self {
-        let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
-        Self {
-            types,
-            bytes,
-            empty_items: MAX_EMPTY_ITEMS,
-            empty_fields,
-            decimal_bytes: 0,
-            times,
-            has_used_default_form: false,
-        }
-    }
-
-    pub(super) fn count_decimal(&mut self, text: &str) -> Result<()> {
-        self.decimal_bytes += text.len();
-        if self.decimal_bytes <= MAX_DECIMAL_MIB << 20 {
-            return Ok(());
-        }
-        Err(Mismatch::new(format_args!(
-            "the record's decimals need more than {MAX_DECIMAL_MIB} MiB as text; read them unconverted, as \
-             `Vec<u8>` in a plain struct"
-        )))
-    }
-
-    pub(super) fn long(&mut self) -> Result<i64> {
-        varint::read(&mut self.bytes).ok_or_else(|| {
-            Mismatch::new("the body is corrupt: a number is incomplete or too long; check the producer")
-        })
-    }
-
-    pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
-        let index = self.long()?;
-        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
-        choice.ok_or_else(|| {
-            Mismatch::new(format_args!(
-                "the {what} index {index} is out of range for this schema; check the producer"
-            ))
-        })
-    }
-
-    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
-        let left = self.bytes.len();
-        let taken = self.bytes.split_off(..length);
-        taken.ok_or_else(|| {
-            Mismatch::new(format_args!(
-                "the body is truncated or corrupt: a value needs {length} bytes, but only {left} are left; \
-                 check the producer"
-            ))
-        })
-    }
-
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        self.take(N)?.try_into().map_err(Mismatch::new)
-    }
-
-    pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
-        let length = self.long()?.try_into().map_err(|_| {
-            Mismatch::new("the body is corrupt: a length is out of range; check the producer")
-        })?;
-        self.take(length)
-    }
-
-    pub(super) fn text(&mut self) -> Result<&'a str> {
-        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8; check the producer"))
-    }
-}
-
-// JOINED: Reads a string as another type: the key of a map as an integer or a boolean, and a text as its bytes.
-
+/// The key of a map. Avro stores a string, which can also be read as an integer or a boolean.
 pub(super) struct Key<'a>(pub(super) &'a str);
 
 macro_rules! parse {

@@ -1,4 +1,4 @@
-//! Turns a serde type into a [`Value`].
+//! Turns a serde type into a [`Value`], without a schema. `writer.rs` needs the whole tree to try the branches of a union.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -144,6 +144,7 @@ impl ser::Serializer for Serializer {
     }
 }
 
+/// Collects a sequence or a tuple. `name` is that of its struct or variant, or empty.
 #[derive(Default)]
 struct Items {
     name: Name,
@@ -175,6 +176,7 @@ sequences! {
     SerializeTupleVariant::serialize_field => Value::Variant,
 }
 
+/// Collects a map or a struct. `name` is that of the struct or the variant, or empty.
 struct Entries {
     name: Name,
     origin: Origin,

@@ -30,6 +30,7 @@ pub(in crate::codec::confluent) struct Type {
     pub(super) logical: Option<Logical>,
 }
 
+/// The Avro type. The numbers in `Array`, `Map` and `Union` are positions in [`Types`]. That of `Fixed` is its size.
 pub(super) enum Kind {
     Null,
     Boolean,
@@ -50,13 +51,14 @@ pub(super) enum Kind {
 
 pub(super) struct Field {
     pub(super) name: String,
+    /// The position of the field's type in [`Types`].
     pub(super) of: usize,
     pub(super) default: Option<value::Value>,
 }
 
 /// The ways in which a name in Rust can match that of a type, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Likeness {
+pub(super) enum NameMatch {
     FullName,
     ShortName,
     OtherCase,
@@ -68,13 +70,13 @@ impl Type {
     }
 
     /// Returns `None` unless a struct or a variant with this name stands for the type.
-    pub(super) fn likeness(&self, name: &str) -> Option<Likeness> {
+    pub(super) fn name_match(&self, name: &str) -> Option<NameMatch> {
         if name == self.short_name() {
-            Some(Likeness::ShortName)
+            Some(NameMatch::ShortName)
         } else if name == self.name {
-            Some(Likeness::FullName)
+            Some(NameMatch::FullName)
         } else {
-            name.eq_ignore_ascii_case(self.short_name()).then_some(Likeness::OtherCase)
+            name.eq_ignore_ascii_case(self.short_name()).then_some(NameMatch::OtherCase)
         }
     }
 
@@ -82,7 +84,7 @@ impl Type {
     pub(super) fn variant(&self, variants: &[&'static str]) -> Option<&'static str> {
         variants
             .iter()
-            .filter_map(|variant| Some((self.likeness(variant)?, *variant)))
+            .filter_map(|variant| Some((self.name_match(variant)?, *variant)))
             .min()
             .map(|best| best.1)
     }

@@ -1,4 +1,7 @@
-//! Writes a serde value in the binary encoding of Avro.
+//! Writes a [`Value`] in the binary encoding of Avro. `serializer.rs` has built that tree from the payload.
+//!
+//! For a union, [`candidates`] ranks the branches, and the writer tries them in that order. If two of the same rank fit,
+//! that is an error, unless both are plain numbers.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +12,7 @@ use super::decimal::{Decimal, split_big_decimal};
 use super::float;
 use super::logical::Logical;
 use super::mismatch::Mismatch;
-use super::types::{Field, Kind, Likeness, MAX_DEPTH, Type, Types};
+use super::types::{Field, Kind, MAX_DEPTH, NameMatch, Type, Types};
 use super::value::{Origin, Value};
 use crate::codec::confluent::varint;
 
@@ -35,9 +38,11 @@ impl Writer<'_> {
         let inner = Self { depth: self.depth + 1, ..self };
         match (&of.kind, value.content()) {
             (Kind::Union(branches), _) => self.union(branches, value, out),
-            (_, Value::Variant(name, content)) if of.likeness(name).is_some() => self.value(of, content, out),
+            (_, Value::Variant(name, content)) if of.name_match(name).is_some() => {
+                self.value(of, content, out)
+            }
             (Kind::Record(_) | Kind::Null, Value::UnitVariant { name, .. })
-                if of.likeness(name).is_some() =>
+                if of.name_match(name).is_some() =>
             {
                 self.value(of, &Value::Empty, out)
             }
@@ -312,23 +317,22 @@ fn text(value: &Value) -> Option<Cow<'_, str>> {
     }
 }
 
-// JOINED: Ranks the branches of a union for a value that is written.
-
 /// The reasons to choose a branch, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     /// A struct or an enum has the name of the branch.
-    TypeName(Likeness),
+    TypeName(NameMatch),
     /// The branch is an enum with a symbol for the variant.
     Symbol,
-    VariantName(Likeness),
+    VariantName(NameMatch),
     SameKind,
     SimilarKind,
     Converted,
     /// A map has one key, which is the name of the branch. JSON stores a variant in this way.
-    KeyName(Likeness),
+    KeyName(NameMatch),
 }
 
+/// A branch of a union, with its index and its type, and the value to write into it.
 pub(super) struct Candidate<'a> {
     pub(super) rank: Rank,
     pub(super) index: usize,
@@ -351,9 +355,9 @@ pub(super) fn candidates<'a>(branches: &[&'a Type], value: &'a Value) -> Vec<Can
         found.push(Candidate { rank, index, of, value });
         if let Value::Map(entries, Origin::Map) = value.content()
             && let Some((key, value)) = entries.first_key_value().filter(|_| entries.len() == 1)
-            && let Some(likeness) = of.likeness(key)
+            && let Some(name_match) = of.name_match(key)
         {
-            found.push(Candidate { rank: Rank::KeyName(likeness), index, of, value });
+            found.push(Candidate { rank: Rank::KeyName(name_match), index, of, value });
         }
     }
     found.sort_by_key(|candidate| candidate.rank);
@@ -363,10 +367,11 @@ pub(super) fn candidates<'a>(branches: &[&'a Type], value: &'a Value) -> Vec<Can
     found
 }
 
+/// Returns the rank if a name in Rust chooses this branch.
 fn by_name(of: &Type, value: &Value) -> Option<Rank> {
     let struct_name = || {
         value.layers().find_map(|layer| match layer {
-            Value::Named(name, _) => of.likeness(name).map(Rank::TypeName),
+            Value::Named(name, _) => of.name_match(name).map(Rank::TypeName),
             _ => None,
         })
     };
@@ -374,10 +379,10 @@ fn by_name(of: &Type, value: &Value) -> Option<Rank> {
         (Kind::Enum(symbols), Value::UnitVariant { of: enum_name, name })
             if symbols.iter().any(|symbol| symbol == name) =>
         {
-            Some(of.likeness(enum_name).map_or(Rank::Symbol, Rank::TypeName))
+            Some(of.name_match(enum_name).map_or(Rank::Symbol, Rank::TypeName))
         }
         (_, Value::UnitVariant { name, .. } | Value::Variant(name, _)) => {
-            of.likeness(name).map(Rank::VariantName)
+            of.name_match(name).map(Rank::VariantName)
         }
         (Kind::Record(_), Value::Map(..) | Value::Empty)
         | (Kind::Enum(_), Value::Text(_))
