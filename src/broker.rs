@@ -1,6 +1,7 @@
 //! Brokers: create queues, publish messages, and open sources.
 
 // rustdoc lists the `impl Broker` blocks in the order of these modules: first those for services, then those for tools.
+// This file has the state that they share, the steps of every publish, and the values that a backend also uses.
 mod basics;
 mod publishing;
 mod queues;
@@ -17,6 +18,7 @@ pub mod topology;
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -24,18 +26,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
-pub use basics::QueueStats;
-pub use inspection::Copying;
 pub(crate) use publishing::Admission;
-pub use publishing::{Once, Published};
 pub(crate) use queues::Deploy;
-pub use queues::Migration;
-pub use queues::{ListedQueue, QueueNames};
+pub use queues::QueueNames;
 pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{LimitObstacle, Permits};
 
-use self::backend::{Backend, BrokerFacts, Catalog, View};
-use crate::clock::Clock;
+use self::backend::{Backend, BrokerFacts, Catalog, Report, View};
+use crate::clock::{Clock, LONGEST_WAIT};
 use crate::codec::queue::{check_existing_name, missing};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -43,6 +41,9 @@ use crate::message::trace::Spans;
 use crate::network::connection::Compression;
 use crate::source::last_step::LastSteps;
 use crate::source::{Health, MessageSource, ReadStats, SourceOptions, describe};
+
+/// The longest deduplication key in bytes. With the name of its queue, it fits into an index of PostgreSQL.
+const LONGEST_KEY: usize = 1_024;
 
 /// A connection to a broker. Clones share it.
 ///
@@ -61,13 +62,16 @@ use crate::source::{Health, MessageSource, ReadStats, SourceOptions, describe};
 /// # Ok(())
 /// # }
 /// ```
+// The compression is outside the `Arc`, so that setting it does not change earlier clones.
 #[derive(Clone)]
-pub struct Broker(Arc<Open<dyn Backend>>, Compression);
+pub struct Broker(Arc<Shared<dyn Backend>>, Compression);
 
-/// A backend, with the sources that it has opened.
-struct Open<B: ?Sized> {
+/// The state that the clones of a [`Broker`] share. Each `OnceLock` is set at most once, when the connection is opened.
+struct Shared<B: ?Sized> {
     sources: OpenSources,
+    /// Creates queues through RabbitMQ's management API, if the connection has one for that.
     deploy: OnceLock<Deploy>,
+    /// Lists queues through RabbitMQ's management API, if the connection has one.
     catalog: OnceLock<Catalog>,
     /// The hosts and the database, without a login.
     location: OnceLock<String>,
@@ -85,7 +89,7 @@ impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
         Self(
-            Arc::new(Open {
+            Arc::new(Shared {
                 sources: OpenSources::default(),
                 deploy: OnceLock::new(),
                 catalog: OnceLock::new(),
@@ -299,13 +303,11 @@ impl fmt::Debug for Broker {
     }
 }
 
-// JOINED: Keeps track of the open sources of a broker, to close them with it.
-
-/// The sources that a connection has opened.
+/// The sources that a connection has opened, to close them with it.
 #[derive(Default)]
 struct OpenSources {
     open: Mutex<Vec<Weak<dyn MessageSource>>>,
-    /// Cancelled under the lock of `open`.
+    /// Cancelled under the lock of `open`, so that a new source is either closed with the others, or refused.
     closed: CancellationToken,
     last_steps: Arc<LastSteps>,
 }
@@ -345,4 +347,140 @@ impl OpenSources {
         let sources = open.into_iter().filter_map(|source| source.upgrade());
         join_all(sources.map(|source| async move { source.close().await })).await.into_iter().collect()
     }
+}
+
+/// The number of messages in a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueStats {
+    /// Messages that wait for a consumer, or for their key.
+    pub ready: u64,
+    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
+    pub delayed: Option<u64>,
+    /// Messages that were fetched and not settled, if the broker reports them.
+    pub in_flight: Option<u64>,
+}
+
+/// A queue that [`Broker::list_queues`] has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedQueue {
+    /// The name.
+    pub name: String,
+    /// The [group](crate::source::SourceOptions::group) that reads the queue, unless it is the default one.
+    pub group: Option<String>,
+    pub(crate) report: Option<Box<Report>>,
+}
+
+impl ListedQueue {
+    /// Creates an entry. For authors of a [`Backend`].
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), group: None, report: None }
+    }
+
+    /// Sets [`group`](Self::group).
+    #[must_use]
+    pub fn with_group(self, group: impl Into<String>) -> Self {
+        Self { group: Some(group.into()), ..self }
+    }
+}
+
+/// The result of [`Broker::migrate`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The version of the schema before the call, or 0 if there was no schema. It is 1 if the tables of PostgreSQL lacked
+    /// triggers, because all migrations have then run again.
+    pub from: u32,
+    /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
+    pub to: u32,
+    /// True if the call has changed the schema. SQLite keeps its version, so that earlier releases still open the file.
+    pub has_changed: bool,
+    /// A sentence for each step that is left to you, such as adding the new tables to a publication.
+    pub remaining_steps: Vec<String>,
+}
+
+/// The key and the window for [`Broker::publish_once`], and an optional delay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Once {
+    key: String,
+    window: Duration,
+    delay: Duration,
+}
+
+impl Once {
+    /// Creates a key that a queue remembers for `window`, from the first publish on.
+    pub fn new(key: impl Into<String>, window: Duration) -> Self {
+        Self { key: key.into(), window, delay: Duration::ZERO }
+    }
+
+    /// Delivers the message after a delay, as [`Broker::publish_after`] does. Default: none.
+    ///
+    /// The window still starts with the publish. So choose one that is longer than the delay, or a second message can
+    /// join the one that waits.
+    pub fn with_delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Returns the key.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the time for which the queue remembers the key.
+    pub fn window(&self) -> Duration {
+        self.window
+    }
+
+    /// Returns the delay of the message, or zero if it has none.
+    pub fn delay(&self) -> Duration {
+        self.delay
+    }
+
+    /// Applies the limits that all brokers share, so that a key from a test also works in production.
+    fn check(&self) -> Result<()> {
+        let text = if !(1..=LONGEST_KEY).contains(&self.key.len()) {
+            format!(
+                "the deduplication key has {} bytes; use 1 to {LONGEST_KEY} bytes, such as an id or a hash",
+                self.key.len()
+            )
+        } else if self.key.contains('\0') {
+            "the deduplication key contains a NUL character, which databases cannot store as text; remove or \
+             encode it"
+                .to_owned()
+        } else if !(Duration::from_millis(1)..=LONGEST_WAIT).contains(&self.window) {
+            format!("the deduplication window of {:?} is out of range; use 1 ms to 30 years", self.window)
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
+    }
+}
+
+/// The result of [`Broker::publish_once`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Published {
+    /// The message was published, and the window of its key has started.
+    New,
+    /// The message was dropped, because an earlier one had the same key.
+    Duplicate,
+    /// The broker has published the message or dropped it as a duplicate, and does not report which. SQS does this.
+    Unknown,
+}
+
+/// A command that copies messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Copying {
+    /// [Returns dead letters](crate::dead_letters::DeadLetters::redrive) to their queue.
+    Redrive,
+    /// [Reads dead letters](crate::dead_letters::DeadLetters::scan), to write them to a file.
+    Export,
+    /// Publishes the messages of an export.
+    Import,
+    /// Moves messages from one queue to another, as `windlass move` does.
+    Move,
 }

@@ -92,7 +92,7 @@ pub trait Handler<T>: Send + Sync + 'static {
 
     /// Handles a payload.
     ///
-    /// A shutdown or a time limit can drop this future before it ends. Run work that must not be interrupted in a
+    /// A shutdown or a timeout can drop this future before it ends. Run work that must not be interrupted in a
     /// separate task.
     ///
     /// # Errors
@@ -248,8 +248,6 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
         Some(InnerHandler::new(&**self))
     }
 }
-
-// JOINED: The handler inside a wrapper, without its types.
 
 /// The facts that a consumer needs about a wrapped handler. See [`Handler::inner_handler`].
 pub struct InnerHandler<'a> {

@@ -1,4 +1,8 @@
-//! The contract between [`Broker`](super::Broker) and the code for one kind of broker. It is public in `engine`.
+//! The contract between [`Broker`](super::Broker) and the code for one kind of broker. It is public in `engine`, so its
+//! docs are for outside authors, and must link to no private item.
+//!
+//! A backend opens sources, publishes, and manages queues. It declares its abilities in [`BrokerFacts`], and serves the
+//! tools for operators through [`Tools`]. `hazard.rs`, `report.rs` and `refusals.rs` are internal.
 
 mod count;
 mod facts;
@@ -88,9 +92,9 @@ pub trait Backend: Send + Sync + 'static {
         Arc::new(SystemClock)
     }
 
-    /// Sends one small request, for [`Broker::health`](super::Broker::health), which has the timeout.
+    /// Sends one small request, for [`Broker::health`](super::Broker::health), which applies the timeout.
     ///
-    /// Default: calls `stats` for the queue `windlass-health-check`, and takes `NotFound` and `Refused` as answers.
+    /// Default: calls `stats` for the queue `windlass-health-check`, where `NotFound` and `Refused` also show that it is up.
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
             let options = &SourceOptions::default();
@@ -134,14 +138,15 @@ pub trait Backend: Send + Sync + 'static {
         fail(cannot_convert(queue))
     }
 
-    /// [Applies](Reservation::apply) a request to the stored [`Schedule`](Schedule) of the shared limit with this
+    /// [Applies](Reservation::apply) a request to the stored [`Schedule`] of the shared limit with this
     /// name, in one atomic step.
     fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
         let _ = (limit, request);
         fail(cannot_limit())
     }
 
-    /// [Applies](Pause::apply) a request to the pause of the shared limit with this name, in one atomic step.
+    /// [Applies](Pause::apply) a request to the pause of the shared limit with this name, in one atomic step. Returns the
+    /// result of `apply`.
     fn pause_limit<'a>(&'a self, limit: &'a str, request: Pause) -> BoxFuture<'a, Result<i64>> {
         let _ = (limit, request);
         fail(cannot_limit())

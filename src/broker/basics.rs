@@ -1,11 +1,11 @@
-//! The calls that most services need: create a queue, publish to it, open a source, and close.
+//! The methods of [`Broker`] that most services need: create a queue, publish to it, open a source, check health, and close.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::backend::Publish;
 use super::queues::CREATE;
-use super::{Broker, name_queue};
+use super::{Broker, QueueStats, name_queue};
 use crate::clock::within;
 use crate::codec::Codec;
 use crate::codec::queue::{Queue, check_name};
@@ -14,17 +14,7 @@ use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::{Health, MessageSource, SourceOptions};
 
-/// The number of messages in a queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct QueueStats {
-    /// Messages that wait for a consumer, or for their key.
-    pub ready: u64,
-    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
-    pub delayed: Option<u64>,
-    /// Messages that were fetched and not settled, if the broker reports them.
-    pub in_flight: Option<u64>,
-}
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// # The basics
 impl Broker {
@@ -180,10 +170,6 @@ impl Broker {
     }
 }
 
-// JOINED: Checks that the broker answers.
-
-const LIMIT: Duration = Duration::from_secs(3);
-
 /// # Health checks
 impl Broker {
     /// Asks the broker if it is up, for the readiness probe of a service that only publishes. Waits at most 3 s.
@@ -212,12 +198,12 @@ impl Broker {
     fn health_boxed(&self) -> Precompiled<'_, Health> {
         Box::pin(async move {
             let ping = self.call("check health", |backend| backend.ping());
-            match within(&*self.clock(), LIMIT, ping).await {
+            match within(&*self.clock(), HEALTH_TIMEOUT, ping).await {
                 Some(Ok(())) => Health::Ready,
                 Some(Err(error)) if error.kind() == ErrorKind::Closed => Health::Closed,
                 Some(Err(error)) => Health::NotReady { reason: Chain(&error).to_string() },
                 None => Health::NotReady {
-                    reason: format!("the broker did not respond within {} s", LIMIT.as_secs()),
+                    reason: format!("the broker did not respond within {} s", HEALTH_TIMEOUT.as_secs()),
                 },
             }
         })

@@ -3,24 +3,10 @@
 use futures::TryFutureExt;
 
 use super::backend::{Backend, LiveFacts, Report, Survey, WaitQueue};
-use super::{Broker, ListedQueue};
+use super::{Broker, Copying, ListedQueue};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::SourceOptions;
-
-/// A command that copies messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Copying {
-    /// [Returns dead letters](crate::dead_letters::DeadLetters::redrive) to their queue.
-    Redrive,
-    /// [Reads dead letters](crate::dead_letters::DeadLetters::scan), to write them to a file.
-    Export,
-    /// Publishes the messages of an export.
-    Import,
-    /// Moves messages from one queue to another, as `windlass move` does.
-    Move,
-}
 
 /// # Caveats for tools
 impl Broker {
@@ -106,10 +92,9 @@ impl Broker {
             tracing::warn!(target: "windlass::caveats", queue, "{}", Escaped(&caveat));
         }
     }
-}
 
-impl Broker {
-    /// Asks the connection. On RabbitMQ, [add](Survey::with_report) the report of the management API.
+    /// Counts a queue through the connection. On RabbitMQ, [add](Survey::with_report) the management API's report to the
+    /// result.
     pub(crate) async fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> Result<Survey> {
         let view = self.view(queue, options)?;
         let count = |backend: &'a dyn Backend| Box::pin(backend.stats(view).map_ok(Survey::from));
@@ -120,7 +105,7 @@ impl Broker {
         self.0.facts.live
     }
 
-    /// Returns the queues of the catalog, for their reports. Without them, some numbers are unknown.
+    /// Returns the queues that the management API lists, with their reports. Empty without that API, or if it fails.
     pub(crate) async fn catalog(&self) -> Vec<ListedQueue> {
         let Some(list) = self.0.catalog.get() else { return Vec::new() };
         list().await.unwrap_or_else(|error| {
@@ -164,7 +149,7 @@ impl Broker {
         self.count_again(waits.collect()).await.map(Some)
     }
 
-    /// Also leaves out the wait queues that do not exist.
+    /// Replaces the counts of wait queues with current ones, and leaves out those that do not exist.
     async fn count_again(&self, waits: Vec<WaitQueue>) -> Result<Vec<WaitQueue>> {
         let mut counted = Vec::new();
         for wait in waits {

@@ -1,4 +1,7 @@
-//! Publishes many messages with one call.
+//! The methods of [`Broker`] for bulk publishing and deduplication, and the compression that each publish applies.
+//!
+//! A bulk publish keeps many messages unconfirmed at once. [`Admission`] decides when the next one may start, so that they
+//! stay in order. A single `publish` is in `basics.rs`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,8 +14,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use tokio::task::coop::{poll_proceed, unconstrained};
 
 use super::backend::PublishOnce;
-use super::{Broker, name_queue};
-use crate::clock::LONGEST_WAIT;
+use super::{Broker, Once, Published, name_queue};
 use crate::codec::compression::{MAX_BYTES, encoding_header};
 use crate::codec::queue::check_name;
 use crate::error::{Error, ErrorKind, Result};
@@ -27,6 +29,9 @@ const MAX_UNCONFIRMED_BYTES: usize = 16 << 20;
 /// With short steps, the broker works while the program creates messages, and those are sent from the CPU's cache.
 const STEP_COUNT: usize = 64;
 const STEP_BYTES: usize = 256 << 10;
+
+/// The size up to which a body is not worth compressing.
+const COMPRESS_ABOVE: usize = 1_024;
 
 /// # Bulk publishing
 impl Broker {
@@ -132,15 +137,24 @@ impl Broker {
 }
 
 /// Decides when the next message of a bulk may start, so that memory is bounded and the order is kept.
+///
+/// A driver can send messages to one queue on different *paths*, such as RabbitMQ channels, with no order between them. A
+/// message of `serial_size` or more leaves the usual path, and so does one whose routing key is not the queue's name. So a
+/// message on another path waits until all earlier ones have their results.
+///
+/// A path is *open* once a publish on it has finished. Until then, messages are sent one at a time, because those that wait
+/// for a channel or a lookup can lose their order.
 pub(crate) struct Admission<'a> {
     queue: &'a str,
     max_count: usize,
+    /// The size from which a message is sent alone.
     serial_size: usize,
     /// The number and the size of the unconfirmed messages.
     count: usize,
     bytes: usize,
-    /// True until a message has shown that its way is open. Those that wait for a channel or a lookup can lose their order.
+    /// True until the current path is open.
     is_serial: bool,
+    /// True if the last message had a routing key other than the name of the queue.
     had_own_key: bool,
 }
 
@@ -158,12 +172,12 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Sets whether the queue has just confirmed a message that took the usual way.
-    pub(crate) fn on_open_way(self, is_open: bool) -> Self {
+    /// Sets whether the queue has just confirmed a message that took the usual path.
+    pub(crate) fn with_open_path(self, is_open: bool) -> Self {
         Self { is_serial: !is_open, ..self }
     }
 
-    pub(crate) fn takes_usual_way(&self, message: &Message) -> bool {
+    pub(crate) fn takes_usual_path(&self, message: &Message) -> bool {
         message.size() < self.serial_size && !message.has_own_key_in(self.queue)
     }
 
@@ -177,7 +191,7 @@ impl<'a> Admission<'a> {
             || !self.is_serial && self.count < self.max_count && self.bytes < MAX_UNCONFIRMED_BYTES
     }
 
-    /// Counts a message and returns its size, unless it takes another way than those that are unconfirmed.
+    /// Counts a message and returns its size, unless it takes another path than those that are unconfirmed.
     fn admit(&mut self, message: &Message) -> Option<usize> {
         let (size, has_own_key) = (message.size(), message.has_own_key_in(self.queue));
         if size >= self.serial_size || has_own_key != self.had_own_key {
@@ -194,87 +208,11 @@ impl<'a> Admission<'a> {
     fn finish(&mut self, size: usize) {
         self.count -= 1;
         self.bytes -= size;
-        // A large message takes another way, so it does not show that the usual one is open.
+        // A large message takes another path, so it does not show that the usual one is open.
         if size < self.serial_size {
             self.is_serial = false;
         }
     }
-}
-
-// JOINED: Publishes a message unless its key was used a short time ago.
-
-/// The longest key in bytes. With the name of its queue, it fits into an index of PostgreSQL.
-const LONGEST_KEY: usize = 1_024;
-
-/// The key and the window for [`Broker::publish_once`], and an optional delay.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[must_use]
-pub struct Once {
-    key: String,
-    window: Duration,
-    delay: Duration,
-}
-
-impl Once {
-    /// Creates a key that a queue remembers for `window`, from the first publish on.
-    pub fn new(key: impl Into<String>, window: Duration) -> Self {
-        Self { key: key.into(), window, delay: Duration::ZERO }
-    }
-
-    /// Delivers the message after a delay, as [`Broker::publish_after`] does. Default: none.
-    ///
-    /// The window still starts with the publish. So choose one that is longer than the delay, or a second message can
-    /// join the one that waits.
-    pub fn with_delay(mut self, delay: Duration) -> Self {
-        self.delay = delay;
-        self
-    }
-
-    /// Returns the key.
-    pub fn key(&self) -> &str {
-        &self.key
-    }
-
-    /// Returns the time for which the queue remembers the key.
-    pub fn window(&self) -> Duration {
-        self.window
-    }
-
-    /// Returns the delay of the message, or zero if it has none.
-    pub fn delay(&self) -> Duration {
-        self.delay
-    }
-
-    /// Applies the limits that all brokers share, so that a key from a test also works in production.
-    fn check(&self) -> Result<()> {
-        let text = if !(1..=LONGEST_KEY).contains(&self.key.len()) {
-            format!(
-                "the deduplication key has {} bytes; use 1 to {LONGEST_KEY} bytes, such as an id or a hash",
-                self.key.len()
-            )
-        } else if self.key.contains('\0') {
-            "the deduplication key contains a NUL character, which databases cannot store as text; remove or \
-             encode it"
-                .to_owned()
-        } else if !(Duration::from_millis(1)..=LONGEST_WAIT).contains(&self.window) {
-            format!("the deduplication window of {:?} is out of range; use 1 ms to 30 years", self.window)
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
-    }
-}
-
-/// The result of [`Broker::publish_once`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Published {
-    /// The message was published, and the window of its key has started.
-    New,
-    /// The message was dropped, because an earlier one had the same key.
-    Duplicate,
-    /// The broker has published the message or dropped it as a duplicate, and does not report which. SQS does this.
-    Unknown,
 }
 
 /// # Deduplication
@@ -338,11 +276,6 @@ impl Broker {
     }
 }
 
-// JOINED: Compresses the bodies of new messages, if the settings of the broker ask for it.
-
-/// The size up to which a body is not worth compressing.
-const MIN_BYTES: usize = 1_024;
-
 impl Broker {
     /// Returns a broker that compresses, unless `compression` is `None`. Earlier clones do not change.
     pub(crate) fn with_compression(self, compression: Compression) -> Self {
@@ -354,7 +287,7 @@ impl Broker {
         let (compression, bytes) = (self.1, message.body().len());
         // Consumers refuse a body that expands beyond their limit, but accept a plain one of that size.
         if compression == Compression::None
-            || !(MIN_BYTES + 1..=MAX_BYTES).contains(&bytes)
+            || !(COMPRESS_ABOVE + 1..=MAX_BYTES).contains(&bytes)
             || message.is_copy()
             || has_encoding(&message)
         {

@@ -1,13 +1,16 @@
-//! Creates several queues, with the help of a deployment if the connection has one, and deletes queues.
+//! The methods of [`Broker`] that manage queues: create, delete, list and browse them, make them keyed, declare a topology,
+//! and migrate the schema.
+//!
+//! Each checks its arguments, and then calls the backend. The `_boxed` methods return a [`Precompiled`] future.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::Broker;
-use super::backend::{Backend, Catalog, Part, Reach, Report, Visitor};
+use super::backend::{Backend, Catalog, Part, Reach, Visitor};
 use super::topology::{DECLARE, Topology};
+use super::{Broker, ListedQueue, Migration};
 use crate::codec::queue::{check_existing_name, check_name, is_dead_letter_queue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -16,7 +19,16 @@ use crate::source::SourceOptions;
 
 pub(super) const CREATE: &str = "create queue";
 
-/// Creates queues by other means than the connection, which then finds them.
+const CREATE_KEYED: &str = "create keyed queue";
+const CONVERT: &str = "convert queue";
+
+/// A broker counts the running messages of a key at each settlement, so their number needs a bound.
+const HIGHEST_LIMIT: u32 = 10_000;
+
+/// The time for which a migration waits for each lock.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// Creates queues through RabbitMQ's management API. The connection then finds that they exist.
 pub(crate) type Deploy = Box<dyn Fn(&[String]) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 /// The argument of [`Broker::create_queues`]: an iterator, or a tuple of up to 12 items, of names or typed queues.
@@ -147,30 +159,6 @@ fn with_queue(queue: &str) -> impl Fn(Error) -> Error {
     move |error| if error.has_context("queue", queue) { error } else { error.with_context("queue", queue) }
 }
 
-/// A queue that [`Broker::list_queues`] has found.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ListedQueue {
-    /// The name.
-    pub name: String,
-    /// The [group](crate::source::SourceOptions::group) that reads the queue, unless it is the default one.
-    pub group: Option<String>,
-    pub(crate) report: Option<Box<Report>>,
-}
-
-impl ListedQueue {
-    /// Creates an entry. For authors of a [`Backend`].
-    pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), group: None, report: None }
-    }
-
-    /// Sets [`group`](Self::group).
-    #[must_use]
-    pub fn with_group(self, group: impl Into<String>) -> Self {
-        Self { group: Some(group.into()), ..self }
-    }
-}
-
 /// # Listing queues
 impl Broker {
     /// Returns the queues and the dead-letter queues, sorted by name. [`Overview`](crate::overview::Overview) also counts
@@ -214,7 +202,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
+    /// `NotFound` if the queue does not exist. `Unsupported` if browsing could dead-letter a message, as on an SQS queue
     /// with a redrive policy.
     #[doc(alias("peek"))]
     pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
@@ -256,14 +244,6 @@ impl Broker {
     }
 }
 
-// JOINED: Creates and converts keyed queues.
-
-const CREATE_KEYED: &str = "create keyed queue";
-const CONVERT: &str = "convert queue";
-
-/// A broker counts the running messages of a key at each settlement, so their number needs a bound.
-const HIGHEST_LIMIT: u32 = 10_000;
-
 /// # Keyed queues
 impl Broker {
     /// Creates a [keyed queue](crate::guide::ordering#keyed-queues) and its dead-letter queue. Succeeds if they exist.
@@ -299,7 +279,7 @@ impl Broker {
     /// - `Unsupported` on NATS, BullMQ, standard SQS queues and over `amqp10://`, for a limit above 1 on RabbitMQ, Kafka and
     ///   SQS, and on PostgreSQL until [`migrate`](Self::migrate) has indexed a large table of an older schema.
     pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
-        let wanted = check(CREATE_KEYED, queue, max_per_key)?;
+        let wanted = check_max_per_key(CREATE_KEYED, queue, max_per_key)?;
         self.check_new_name(CREATE_KEYED, queue)?;
         let found = self.call(CREATE_KEYED, |backend| backend.create_keyed_queue(queue, wanted)).await?;
         compare_limits(queue, found, wanted)
@@ -317,7 +297,7 @@ impl Broker {
     /// on PostgreSQL, SQLite, Redis and in memory, and for a Redis stream that other groups read.
     pub async fn convert_queue(&self, queue: &str, max_per_key: Option<usize>) -> Result<()> {
         check_name(CONVERT, queue)?;
-        let limit = max_per_key.map(|limit| check(CONVERT, queue, limit)).transpose()?;
+        let limit = max_per_key.map(|limit| check_max_per_key(CONVERT, queue, limit)).transpose()?;
         self.call(CONVERT, |backend| backend.convert_queue(queue, limit)).await
     }
 
@@ -327,7 +307,7 @@ impl Broker {
     }
 }
 
-fn check(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32> {
+fn check_max_per_key(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32> {
     check_name(operation, queue)?;
     let text = match u32::try_from(max_per_key) {
         _ if is_dead_letter_queue(queue) => {
@@ -369,8 +349,6 @@ fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
          `convert_queue`"
     )))
 }
-
-// JOINED: Declares a topology.
 
 /// # Topologies
 impl Broker {
@@ -418,25 +396,6 @@ impl Broker {
     pub(crate) fn set_virtual_host(&self, name: String) {
         self.0.virtual_host.get_or_init(|| name);
     }
-}
-
-// JOINED: Updates the schema of a broker that keeps its queues in tables.
-
-const LOCK_WAIT: Duration = Duration::from_secs(2);
-
-/// The result of [`Broker::migrate`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Migration {
-    /// The version of the schema before the call, or 0 if there was no schema. It is 1 if the tables of PostgreSQL lacked
-    /// triggers, because all migrations have then run again.
-    pub from: u32,
-    /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
-    pub to: u32,
-    /// True if the call has changed the schema. SQLite keeps its version, so that earlier releases still open the file.
-    pub has_changed: bool,
-    /// A sentence for each step that is left to you, such as adding the new tables to a publication.
-    pub remaining_steps: Vec<String>,
 }
 
 /// # Schema migrations

@@ -1,4 +1,8 @@
-//! Publishes to exchanges, and binds queues to them.
+//! The methods of [`Broker`] that go beyond a plain queue: exchanges and bindings, topics and exclusive queues, and requests
+//! with their replies.
+//!
+//! A backend that lacks one of these returns `Unsupported`. The rules by which an exchange routes are in
+//! `topology/routing.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +18,8 @@ use crate::codec::queue::{Topic, check_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route, split_reply_address};
 use crate::source::{MessageSource, describe};
+
+const REQUEST: &str = "request";
 
 /// # Exchanges
 impl Broker {
@@ -120,7 +126,7 @@ impl Broker {
     }
 }
 
-pub(super) fn unroutable(exchange: &str, key: &str, may_be_delayed: bool) -> Error {
+fn unroutable(exchange: &str, key: &str, may_be_delayed: bool) -> Error {
     let text = if may_be_delayed {
         format!(
             "exchange {exchange:?} has routed a message with `x-delay` and the key {key:?} to no queue; the \
@@ -137,15 +143,13 @@ pub(super) fn unroutable(exchange: &str, key: &str, may_be_delayed: bool) -> Err
     Error::new(ErrorKind::Unroutable, "publish").with_message(text)
 }
 
-pub(super) fn check_exchange(exchange: &str) -> Result<()> {
+fn check_exchange(exchange: &str) -> Result<()> {
     if exchange.is_empty() {
         let text = "the exchange name is empty; to use the default exchange, `publish` directly to the queue";
         return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
     }
     check_name("publish", exchange)
 }
-
-// JOINED: Broadcasts to topics, and opens the sources that own their queue.
 
 /// # Topics and exclusive queues
 impl Broker {
@@ -233,10 +237,6 @@ impl Broker {
         self.adopt(self.call("claim", |backend| backend.claim(queue)).await?)
     }
 }
-
-// JOINED: Sends requests and their replies.
-
-const REQUEST: &str = "request";
 
 /// # Requests and replies
 impl Broker {
@@ -375,18 +375,18 @@ impl Broker {
         (exchange, key): (&str, &str),
         reply: Message,
     ) -> Result<()> {
-        let Err(of_queue) = self.publish(address, reply.clone()).await else { return Ok(()) };
+        let Err(queue_error) = self.publish(address, reply.clone()).await else { return Ok(()) };
         // The user may be limited to the exchange, and an address can be too long for the name of a queue.
-        let is_barred = of_queue.is_for_missing_permission() || of_queue.kind() == ErrorKind::Invalid;
-        if !is_barred && !has_caller_gone(&of_queue) {
-            return Err(of_queue);
+        let is_barred = queue_error.is_for_missing_permission() || queue_error.kind() == ErrorKind::Invalid;
+        if !is_barred && !has_caller_gone(&queue_error) {
+            return Err(queue_error);
         }
         let routed = match exchange {
             "" => self.publish(key, reply).await,
             _ => self.publish_to(exchange, key, reply).await,
         };
         // After a refusal, the queue may exist.
-        routed.map_err(|error| if has_caller_gone(&error) { of_queue } else { error })
+        routed.map_err(|error| if has_caller_gone(&error) { queue_error } else { error })
     }
 
     fn check_requests(&self, operation: &'static str) -> Result<()> {
@@ -394,7 +394,8 @@ impl Broker {
     }
 }
 
-/// Returns true if the queue or the exchange for a reply does not exist. A connect does not find a virtual host.
+/// Returns true if the queue or the exchange for a reply does not exist. `NotFound` from a connect is about the
+/// virtual host instead.
 fn has_caller_gone(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound) && error.operation() != "connect"
 }

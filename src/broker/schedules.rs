@@ -1,4 +1,6 @@
-//! Checks that a queue can take the messages of a schedule, and registers it.
+//! The part of a schedule that needs the broker's state: checks that a queue can take its messages, and registers it.
+//!
+//! The `schedule` module computes the ticks, and publishes them.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -66,6 +68,10 @@ impl Broker {
         Ok(definition)
     }
 
+    /// Registers a schedule with the backend, which replies with the time of its first start.
+    ///
+    /// The key and the checksum are stored. If their derivation changes, each schedule counts as new, and loses its missed
+    /// tick.
     pub(crate) async fn register_schedule(
         &self,
         definition: &Definition,

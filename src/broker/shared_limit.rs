@@ -1,4 +1,8 @@
-//! A rate limit that processes share through a broker.
+//! A rate limit that processes share through a broker, which is called its *store*.
+//!
+//! The store grants *slots*: evenly spaced times, at each of which one call may start. `backend/shared_limit.rs` has that
+//! rule, `spacing.rs` derives the distance from the rate, and `slots.rs` keeps the granted slots in this process. This file
+//! does the I/O: it asks the store, pauses the limit, and lets tasks outside of a consumer wait for it.
 
 mod slots;
 mod spacing;
@@ -19,12 +23,18 @@ use crate::clock::{Clock, LONGEST_WAIT, after};
 use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
-pub(crate) use self::slots::LimitObstacle;
-pub(crate) use self::slots::Permits;
+pub(crate) use self::slots::{LimitObstacle, Permits};
 
 const LOG: &str = "windlass::shared_limit";
 
 const LONGEST_NAME: usize = 200;
+
+/// Long enough for a daily quota. After it, the next call asks the service again.
+const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
+
+/// The time without a slot after which `acquire` warns that a process with a higher rate takes them all. A consumer reports
+/// that as a stall.
+const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// A rate limit for all processes that use its name in one broker. [`Broker::shared_limit`] opens it.
 ///
@@ -39,7 +49,7 @@ struct Limit {
     spacing: Spacing,
     store_clock: Mutex<StoreClock>,
     callers: Callers,
-    long_pauses: WarningLimit,
+    long_pause_warnings: WarningLimit,
 }
 
 /// # Shared rate limits
@@ -71,6 +81,16 @@ impl Broker {
         let clock = self.clock();
         limit.reserve(limit.slots(spacing).request(0, clock.now()), &*clock).await?;
         Ok(limit)
+    }
+
+    /// Applies a request to the pause of a limit, and returns the time until that ends. Public only for the CLI, which does
+    /// not know the rate of the limit.
+    #[doc(hidden)]
+    pub async fn change_pause(&self, limit: &str, request: Pause) -> Result<Duration> {
+        check_name(limit)?;
+        let left = self.call(Reservation::OPERATION, |backend| backend.pause_limit(limit, request)).await;
+        let left = left.map_err(|error| error.with_context("limit", limit))?;
+        Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
     }
 }
 
@@ -106,7 +126,7 @@ impl SharedLimit {
             name,
             spacing,
             store_clock: Mutex::new(store_clock),
-            long_pauses: WarningLimit::default(),
+            long_pause_warnings: WarningLimit::default(),
         }))
     }
 
@@ -168,21 +188,63 @@ impl SharedLimit {
         });
         Ok(Reply { request, grant, granted_at, refusal_seed })
     }
-}
 
-impl fmt::Debug for SharedLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedLimit")
-            .field("name", &self.0.name)
-            .field("store", &self.0.store)
-            .finish_non_exhaustive()
+    /// Waits until the limit allows one call, as in a loop over a stream.
+    ///
+    /// This takes a round trip to the store, which all tasks share that wait for this limit or a clone of it. Cancel safe,
+    /// but the quota that this round trip has reserved may then go unused.
+    ///
+    /// # Errors
+    ///
+    /// The error of the store. No call is allowed then.
+    pub async fn acquire(&self) -> Result<()> {
+        let clock = &*self.0.store.clock();
+        let mut expired = None;
+        loop {
+            let slot = self.next_slot(expired, clock).await?;
+            if slot.start > clock.now() {
+                clock.sleep_until(slot.start).await;
+            }
+            if clock.now() < slot.expires_at(self.0.spacing.tolerance) {
+                return Ok(());
+            }
+            expired = Some(slot);
+        }
+    }
+
+    /// Returns a slot before it begins, so that the next request overlaps with the wait for it.
+    async fn next_slot(&self, expired: Option<Slot>, clock: &dyn Clock) -> Result<Slot> {
+        let callers = &self.0.callers;
+        let waiting = Waiting::new(&callers.waiting);
+        let mut slots = callers.slots.lock().await;
+        if let Some(slot) = expired {
+            slots.mark_for_refund(slot);
+        }
+        loop {
+            let now = clock.now();
+            if let Some(slot) = slots.take(now) {
+                // The next task must not ask for this one.
+                drop(waiting);
+                return Ok(slot);
+            }
+            if let Some(time) = slots.ask_again_at(now) {
+                self.warn_about_rival(&slots, now);
+                clock.sleep_until(time).await;
+            }
+            let calls = callers.waiting.load(Ordering::Relaxed).min(self.0.spacing.capacity());
+            let request = slots.request(calls, clock.now());
+            slots.add(&self.reserve(request, clock).await?);
+        }
+    }
+
+    fn warn_about_rival(&self, slots: &Slots, now: Instant) {
+        if let Some(obstacle @ LimitObstacle::Rival { since, .. }) = slots.obstacle(now)
+            && now.saturating_duration_since(since) >= WARN_AFTER
+        {
+            limited_warn!(self.0.callers.rival_warnings, now, target: LOG, "`acquire` is stalled: {}", Escaped(&obstacle));
+        }
     }
 }
-
-// JOINED: Pauses a limit for all its users.
-
-/// Long enough for a daily quota. After it, the next call asks the service again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
 
 /// # Pauses
 impl SharedLimit {
@@ -213,7 +275,7 @@ impl SharedLimit {
         let name = &self.0.name;
         if duration > LONGEST_PAUSE {
             limited_warn!(
-                self.0.long_pauses, self.0.store.clock().now(), target: LOG, limit = %Escaped(name), requested = ?duration,
+                self.0.long_pause_warnings, self.0.store.clock().now(), target: LOG, limit = %Escaped(name), requested = ?duration,
                 "the requested pause exceeds the maximum, so the shared limit is paused for 24 hours; use \
                  `resume` to end the pause sooner"
             );
@@ -248,37 +310,30 @@ impl SharedLimit {
     }
 }
 
-impl Broker {
-    /// Applies a request to the pause of a limit, and returns the time until that ends. Public only for the CLI, which does
-    /// not know the rate of the limit.
-    #[doc(hidden)]
-    pub async fn change_pause(&self, limit: &str, request: Pause) -> Result<Duration> {
-        check_name(limit)?;
-        let left = self.call(Reservation::OPERATION, |backend| backend.pause_limit(limit, request)).await;
-        let left = left.map_err(|error| error.with_context("limit", limit))?;
-        Ok(Duration::from_micros(left.try_into().unwrap_or(0)))
+impl fmt::Debug for SharedLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedLimit")
+            .field("name", &self.0.name)
+            .field("store", &self.0.store)
+            .finish_non_exhaustive()
     }
 }
-
-// JOINED: Lets tasks outside of a consumer wait for a limit.
-
-/// The time without a slot after which a rival gets a warning, as it is a stall in a consumer.
-const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// The tasks that wait in `acquire`. They get their slots in the order of their arrival, and the first one asks for all.
 struct Callers {
     /// The number of those without a slot.
     waiting: AtomicUsize,
+    /// Held while its task waits for the store. The lock is fair, which keeps the order of arrival.
     slots: tokio::sync::Mutex<Slots>,
-    rivals: WarningLimit,
+    rival_warnings: WarningLimit,
 }
 
 impl Callers {
-    pub(super) fn new(slots: Slots) -> Self {
+    fn new(slots: Slots) -> Self {
         Self {
             waiting: AtomicUsize::new(0),
             slots: tokio::sync::Mutex::new(slots),
-            rivals: WarningLimit::default(),
+            rival_warnings: WarningLimit::default(),
         }
     }
 }
@@ -299,67 +354,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl SharedLimit {
-    /// Waits until the limit allows one call, as in a loop over a stream.
-    ///
-    /// This takes a round trip to the store, which all tasks share that wait for this limit or a clone of it. Cancel safe,
-    /// but the quota that this round trip has reserved may then go unused.
-    ///
-    /// # Errors
-    ///
-    /// The error of the store. No call is allowed then.
-    pub async fn acquire(&self) -> Result<()> {
-        let clock = &*self.0.store.clock();
-        let mut expired = None;
-        loop {
-            let slot = self.next_slot(expired, clock).await?;
-            if slot.start > clock.now() {
-                clock.sleep_until(slot.start).await;
-            }
-            if clock.now() < slot.expires_at(self.0.spacing.tolerance) {
-                return Ok(());
-            }
-            expired = Some(slot);
-        }
-    }
-
-    /// Returns a slot before it begins, so that the next request overlaps with the wait for it.
-    async fn next_slot(&self, expired: Option<Slot>, clock: &dyn Clock) -> Result<Slot> {
-        let callers = &self.0.callers;
-        let waiting = Waiting::new(&callers.waiting);
-        let mut slots = callers.slots.lock().await;
-        if let Some(slot) = expired {
-            slots.put_back(slot);
-        }
-        loop {
-            let now = clock.now();
-            if let Some(slot) = slots.take(now) {
-                // The next task must not ask for this one.
-                drop(waiting);
-                return Ok(slot);
-            }
-            if let Some(time) = slots.ask_again_at(now) {
-                self.warn_about_rival(&slots, now);
-                clock.sleep_until(time).await;
-            }
-            let calls = callers.waiting.load(Ordering::Relaxed).min(self.0.spacing.capacity());
-            let request = slots.request(calls, clock.now());
-            slots.add(&self.reserve(request, clock).await?);
-        }
-    }
-
-    fn warn_about_rival(&self, slots: &Slots, now: Instant) {
-        if let Some(obstacle @ LimitObstacle::Rival { since, .. }) = slots.obstacle(now)
-            && now.saturating_duration_since(since) >= WARN_AFTER
-        {
-            limited_warn!(self.0.callers.rivals, now, target: LOG, "`acquire` is stalled: {}", Escaped(&obstacle));
-        }
-    }
-}
-
-// JOINED: Translates the times of a store to the local clock.
-
-/// The last time of a store, in microseconds, and the local time at that moment.
+/// Translates the times of a store to the local clock. Has the last time of the store, in microseconds, and the local time
+/// at that moment.
 #[derive(Clone, Copy, Default)]
 struct StoreClock(Option<(i64, Instant)>);
 

@@ -29,7 +29,7 @@ use crate::message::Message;
     note = "to give the handler state, such as a pool, make it the first parameter, and pass `WithState::new(pool, function)`"
 )]
 pub trait BatchHandler<T>: Send + Sync + 'static {
-    /// Handles at least one payload. A shutdown or a time limit can drop this future before it ends.
+    /// Handles at least one payload. A shutdown or a timeout can drop this future before it ends.
     fn handle_batch(
         &self,
         payloads: Vec<T>,

@@ -65,6 +65,7 @@ pub enum CircuitState {
     HalfOpen,
 }
 
+/// The state that the clones of a breaker share. Change `state` and `until` only with `set`, which wakes the consumers.
 struct Circuit {
     state: CircuitState,
     /// The time at which the next call can go through. `None` if the circuit is closed.
@@ -157,8 +158,8 @@ impl CircuitBreaker {
                 return Err(HandlerError::CircuitOpen { retry_after: end - now });
             }
             // If the trial takes longer than this, another call may try.
-            let patience = self.pauses.delay(circuit.openings, 0);
-            circuit.set(CircuitState::HalfOpen, Some(after(now, patience)));
+            let trial_timeout = self.pauses.delay(circuit.openings, 0);
+            circuit.set(CircuitState::HalfOpen, Some(after(now, trial_timeout)));
         }
         Ok(Admitted {
             breaker: self,

@@ -1,3 +1,5 @@
+//! The concurrency limit of `WithPolicies`: a semaphore with a bounded queue of waiting calls.
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -21,22 +23,23 @@ pub(super) struct Limit {
     permits: Semaphore,
     max: usize,
     max_waiting: usize,
-    line: Mutex<VecDeque<Arc<Notify>>>,
+    /// The waiting calls, oldest first. Notifying one makes it fail with `Dropped`. The semaphore decides who runs next.
+    waiters: Mutex<VecDeque<Arc<Notify>>>,
 }
 
 impl Limit {
     pub(super) fn new(max: usize, max_waiting: usize) -> Self {
         let max = max.clamp(1, Semaphore::MAX_PERMITS);
-        Self { permits: Semaphore::new(max), max, max_waiting, line: Mutex::default() }
+        Self { permits: Semaphore::new(max), max, max_waiting, waiters: Mutex::default() }
     }
 
     pub(super) fn settings(&self, drops_oldest: bool) -> Concurrency {
         Concurrency { max: self.max, max_waiting: self.max_waiting, drops_oldest }
     }
 
-    /// Waits for a permit. If the line is full, this call fails, or with `drop_oldest` the one that has waited longest.
+    /// Waits for a permit. If too many calls wait, this call fails, or with `drop_oldest` the one that has waited longest.
     ///
-    /// `is_refused` is true if that has already happened to this call in the line of its consumer.
+    /// `is_refused` is true if that has already happened to this call in the queue that its consumer keeps for the route.
     pub(super) async fn enter(
         &self,
         drop_oldest: bool,
@@ -48,40 +51,40 @@ impl Limit {
         if let Ok(permit) = self.permits.try_acquire() {
             return Ok(permit);
         }
-        let place = self.join_line(drop_oldest)?;
+        let waiter = self.enqueue(drop_oldest)?;
         // The calls ahead may need a controlled clock to move.
         let _asleep = Asleep::begin();
         tokio::select! {
             biased;
             permit = self.permits.acquire() => permit.map_err(|_| HandlerError::NotRunning),
-            () = place.dropped.notified() => Err(HandlerError::Dropped),
+            () = waiter.dropped.notified() => Err(HandlerError::Dropped),
         }
     }
 
-    fn join_line(&self, drop_oldest: bool) -> Result<Place<'_>, HandlerError> {
-        let mut line = self.line();
-        if line.len() >= self.max_waiting {
-            let oldest = if drop_oldest { line.pop_front() } else { None };
+    fn enqueue(&self, drop_oldest: bool) -> Result<Waiter<'_>, HandlerError> {
+        let mut waiters = self.waiters();
+        if waiters.len() >= self.max_waiting {
+            let oldest = if drop_oldest { waiters.pop_front() } else { None };
             oldest.ok_or(HandlerError::BackpressureReject)?.notify_one();
         }
         let dropped = Arc::new(Notify::new());
-        line.push_back(Arc::clone(&dropped));
-        Ok(Place { limit: self, dropped })
+        waiters.push_back(Arc::clone(&dropped));
+        Ok(Waiter { limit: self, dropped })
     }
 
-    fn line(&self) -> MutexGuard<'_, VecDeque<Arc<Notify>>> {
-        self.line.lock()
+    fn waiters(&self) -> MutexGuard<'_, VecDeque<Arc<Notify>>> {
+        self.waiters.lock()
     }
 }
 
-/// A place in the line. Dropping it leaves the line.
-struct Place<'a> {
+/// A waiting call. Dropping it removes it from `waiters`.
+struct Waiter<'a> {
     limit: &'a Limit,
     dropped: Arc<Notify>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.limit.line().retain(|other| !Arc::ptr_eq(other, &self.dropped));
+        self.limit.waiters().retain(|other| !Arc::ptr_eq(other, &self.dropped));
     }
 }

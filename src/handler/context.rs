@@ -1,3 +1,8 @@
+//! The context that a handler gets with each payload.
+//!
+//! It has three parts: the message, the [`Origin`] that many calls share, and the [`Record`] of this call. A context is
+//! created for every message, so its cancellation token is created only when someone asks for it.
+
 use std::fmt;
 use std::sync::{Arc, Weak};
 
@@ -22,6 +27,7 @@ pub struct Context {
     record: Arc<Record>,
     /// `None` for the token of the record.
     cancellation: Option<CancellationToken>,
+    /// The route that the consumer has already found for the message, if the handler is a router.
     #[cfg_attr(not(feature = "json"), allow(dead_code))]
     route: Option<Found>,
 }
@@ -47,12 +53,14 @@ pub(crate) struct Origin {
 
 /// A consumer, as its handlers see it.
 pub(crate) trait Owner: Send + Sync {
+    /// Begins the shutdown, and returns at once.
     fn begin_stop(&self);
 
     /// Lets another call start in place of one that only waits for the confirmation of this many bytes. Returns false if
     /// too many do.
     fn begin_forwarding(&self, bytes: usize) -> bool;
 
+    /// Undoes a successful `begin_forwarding`, with the same number of bytes.
     fn end_forwarding(&self, bytes: usize);
 }
 
@@ -124,6 +132,7 @@ impl Context {
         self.route
     }
 
+    /// Returns the queue and the time to record if the kind of the message is unknown.
     pub(crate) fn sighting(&self) -> Sighting<'_> {
         let Origin { queue, clock, has_exact_attempts, .. } = &*self.origin;
         Sighting { queue, now: clock.now(), has_exact_attempts: *has_exact_attempts }

@@ -17,8 +17,9 @@ use crate::message::Message;
 
 /// A codec without its type.
 pub(crate) enum Decoder<T> {
-    /// Needs no box for a future.
+    /// A plain function, such as the default for JSON. It needs no box for a future.
     Immediate(fn(&Message) -> Result<T, BoxError>),
+    /// A codec, which may wait. With it, the kind that a typed queue accepts.
     Waiting(Arc<dyn DecodeAsync<T>>, Option<Arc<OnlyKind>>),
 }
 

@@ -1,4 +1,8 @@
 //! The errors of handlers, and their conversion from other errors.
+//!
+//! The variant decides what happens to a message, so it must survive when a program wraps a [`HandlerError`] in `anyhow` or
+//! in its own type. Each [`Failure`] therefore stores its [`Class`], and [`HandlerError::from_error`] searches the chain
+//! for it.
 
 use std::any::Any;
 use std::error::Error as StdError;
@@ -42,7 +46,7 @@ pub enum HandlerError {
     },
     /// The handler took too long.
     Timeout {
-        /// The time limit. With a timeout layer of tower, the time that passed.
+        /// The timeout. With a timeout layer of tower, the time that passed.
         after: Duration,
     },
     /// The handler panicked.
@@ -64,7 +68,7 @@ pub enum HandlerError {
     },
     /// The handler was not called, because too many calls wait for it.
     BackpressureReject,
-    /// The handler was not called, because a newer call took its place in the line.
+    /// The handler was not called, because a newer call took its place among those that wait.
     Dropped,
     /// The handler was not called, because its message [expired](crate::Message::with_expiration) while it waited for
     /// its codec or for a [policy](super::WithPolicies).
@@ -384,9 +388,7 @@ impl StdError for HandlerError {
     }
 }
 
-// JOINED: The error inside a `HandlerError`, which keeps its type behind wrappers.
-
-/// The error inside a [`HandlerError`](super::HandlerError).
+/// The error inside a [`HandlerError`].
 #[derive(Debug, Clone)]
 pub struct Failure(Arc<(Class, BoxError)>);
 

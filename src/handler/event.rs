@@ -1,4 +1,5 @@
-//! The event of a call, which is the same behind a queue and behind a request.
+//! The event of a handler call, which is the same behind a queue and behind a request, and the [`Record`] that collects its
+//! facts while the call runs.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -138,11 +139,13 @@ pub(crate) struct Record {
     outer: Option<Arc<Self>>,
 }
 
+/// The parts of a [`Record`] that few calls need, and that are therefore allocated on first use.
 #[derive(Debug, Clone, Default)]
 struct Notes {
     fields: BTreeMap<String, String>,
     /// The waits for policies that have ended.
     waited: Duration,
+    /// The start of the current wait for a concurrency limit.
     waiting_since: Option<Instant>,
     route_policy: Option<Arc<RoutePolicy>>,
 }

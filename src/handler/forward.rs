@@ -1,4 +1,7 @@
-//! The messages that a handler returns, and the wrapper that gives them their ids.
+//! Publishes the messages that a handler returns, before its own message is acked.
+//!
+//! [`Forwarding`] wraps the handler. After each call, [`prepare`] gives the messages ids that a repeated call derives
+//! again, and the [`Pipeline`] publishes them.
 
 use std::collections::HashMap;
 use std::iter::repeat;
@@ -19,8 +22,17 @@ use crate::clock::after;
 use crate::codec::Codec;
 use crate::codec::queue::Queue;
 use crate::error::{Error, ErrorKind, Result};
-use crate::handler::Context;
 use crate::message::{Digest, Message};
+
+/// The UUID namespace of derived ids. With another one, an inbox would not recognize the duplicates of an earlier release.
+const ID_NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d9);
+
+/// The number of bulks of one call that are published at once.
+const MAX_CONCURRENT_BULKS: usize = 100;
+
+/// The time after a confirmation for which the path to its queue counts as open. So an outage soon holds up the workers,
+/// too.
+const OPEN_TIME: Duration = Duration::from_secs(1);
 
 /// Messages that a handler returns, to be published before its own message is acked.
 ///
@@ -74,6 +86,7 @@ use crate::message::{Digest, Message};
 #[derive(Debug, Default)]
 #[must_use = "only returned messages are published"]
 pub struct Forward {
+    /// The queue, the message or the error of its codec, and the delay.
     messages: Vec<(String, Result<Message>, Duration)>,
 }
 
@@ -171,6 +184,7 @@ impl Forward {
     }
 }
 
+/// The handler that [`Forward::with`] returns.
 struct Forwarding<H> {
     pipeline: Pipeline,
     scope: Option<String>,
@@ -232,22 +246,25 @@ fn classify(error: Error) -> HandlerError {
     }
 }
 
-// JOINED: Derives the ids of forwarded messages. Does no I/O.
-// JOINED:
-// JOINED: An inbox skips a message whose id it has seen. So two messages may share an id only if they are the same, even if the
-// JOINED: handler returns others, or another order, in its next call. A message that gets two ids is only a duplicate.
-
-const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d9);
+/// A message to publish. A delay of zero means none.
+struct Outgoing {
+    queue: String,
+    message: Message,
+    delay: Duration,
+}
 
 /// The delivery for which messages are forwarded.
 struct Input<'a> {
     queue: &'a str,
-    /// Tells apart those who each get the message.
+    /// The consumer group, the subscriber or the scope. It tells apart readers that each get the message.
     reader: Option<&'a str>,
     id: &'a str,
 }
 
 /// Returns the id of each message.
+///
+/// An inbox skips a message whose id it has seen. So two messages may share an id only if they are the same, even if the
+/// handler returns others, or another order, in its next call. A message that gets two ids is only a duplicate.
 fn derive_ids(input: &Input<'_>, messages: &[Outgoing]) -> Vec<Uuid> {
     let mut ids = Vec::from_iter(messages.iter().map(|outgoing| own_id(input, outgoing)));
     if ids.len() > 1 {
@@ -267,7 +284,7 @@ fn own_id(input: &Input<'_>, Outgoing { queue, message, .. }: &Outgoing) -> Uuid
         Some(id) => digest.add([b"id ", id.as_bytes()].concat()),
         None => digest.add([b"content ", &message.content_digest()[..]].concat()),
     }
-    digest.finish(&NAMESPACE)
+    digest.finish(&ID_NAMESPACE)
 }
 
 /// Changes each id that several messages have: by the content and the delay, and then by a number. Only messages that are
@@ -289,24 +306,6 @@ fn tell_apart(ids: &mut [Uuid], messages: &[Outgoing]) {
     }
 }
 
-// JOINED: Publishes the messages of a `Forward`, and lets the next call start while the broker confirms them.
-// JOINED:
-// JOINED: The messages for each destination are a bulk, and keep their order by the rules of `publish_all`. With one worker, those of
-// JOINED: several calls must also reach a queue in the order of the calls. They do if all start at once, on a way that is open. Any
-// JOINED: other call waits for the earlier ones, and keeps its worker.
-
-/// The number of bulks of one call that are published at once.
-const AT_ONCE: usize = 100;
-
-/// The time after a confirmation for which the way to its queue counts as open. So an outage soon holds up the workers, too.
-const OPEN_TIME: Duration = Duration::from_secs(1);
-
-struct Outgoing {
-    queue: String,
-    message: Message,
-    delay: Duration,
-}
-
 /// The messages of one call with the same queue and the same delay, in their order.
 struct Bulk {
     queue: String,
@@ -315,11 +314,17 @@ struct Bulk {
     is_open: bool,
 }
 
+/// Publishes the messages of a [`Forward`], and lets the next call start while the broker confirms them.
+///
+/// The messages for each destination are a [`Bulk`], and keep their order by the rules of `publish_all`. With one worker,
+/// those of several calls must also reach a queue in the order of the calls. They do if all start at once, on a path that
+/// is open (see [`Admission`]). Any other call waits for the earlier ones, and keeps its worker.
 struct Pipeline {
     broker: Broker,
-    /// Each call that has freed its worker holds a read lock.
+    /// Each call that has freed its worker holds a read lock. A call that may not overlap waits for them with the write
+    /// lock.
     overlapping: RwLock<()>,
-    /// The time until which the way to each queue, with each delay, counts as open.
+    /// The time until which the path to each queue, with each delay, counts as open.
     open_until: Mutex<HashMap<(String, Duration), Instant>>,
 }
 
@@ -332,7 +337,7 @@ impl Pipeline {
         self.publish_bulks(self.bulks(messages, context.clock().now()), context).await
     }
 
-    /// Like [`publish`](Self::publish), but frees the worker of the call once all messages are on their way.
+    /// Like [`publish`](Self::publish), but frees the worker of the call once all messages are sent.
     async fn publish_without_worker(&self, messages: Vec<Outgoing>, context: &Context) -> Result<()> {
         if messages.is_empty() {
             return Ok(());
@@ -342,7 +347,7 @@ impl Pipeline {
         let starts_at_once = |Bulk { queue, messages, is_open, .. }: &Bulk| {
             self.admission(queue, messages.len(), *is_open).starts_at_once(messages)
         };
-        let may_overlap = bulks.len() <= AT_ONCE && bulks.iter().all(starts_at_once);
+        let may_overlap = bulks.len() <= MAX_CONCURRENT_BULKS && bulks.iter().all(starts_at_once);
         if !may_overlap {
             drop(self.overlapping.write().await);
         }
@@ -360,9 +365,9 @@ impl Pipeline {
         let (mut bulks, mut places) = (Vec::new(), HashMap::new());
         let open_until = self.open_until.lock();
         for Outgoing { queue, message, delay } in messages {
-            let place = *places.entry((queue, delay)).or_insert_with_key(|way| {
-                let is_open = open_until.get(way).is_some_and(|end| now < *end);
-                bulks.push(Bulk { queue: way.0.clone(), delay, messages: Vec::new(), is_open });
+            let place = *places.entry((queue, delay)).or_insert_with_key(|path| {
+                let is_open = open_until.get(path).is_some_and(|end| now < *end);
+                bulks.push(Bulk { queue: path.0.clone(), delay, messages: Vec::new(), is_open });
                 bulks.len() - 1
             });
             bulks[place].messages.push(message);
@@ -373,34 +378,34 @@ impl Pipeline {
     fn admission<'a>(&self, queue: &'a str, count: usize, is_open: bool) -> Admission<'a> {
         // A queue that drops repeated ids would keep a message that has overtaken a failed one in front of it.
         let is_serial = count > 1 && self.broker.needs_serial_publishing(queue);
-        Admission::new(&self.broker, queue, if is_serial { 1 } else { usize::MAX }).on_open_way(is_open)
+        Admission::new(&self.broker, queue, if is_serial { 1 } else { usize::MAX }).with_open_path(is_open)
     }
 
     async fn publish_bulks(&self, bulks: Vec<Bulk>, context: &Context) -> Result<()> {
         stream::iter(bulks)
             .map(Ok)
-            .try_for_each_concurrent(AT_ONCE, |bulk| self.publish_bulk(bulk, context))
+            .try_for_each_concurrent(MAX_CONCURRENT_BULKS, |bulk| self.publish_bulk(bulk, context))
             .await
     }
 
     async fn publish_bulk(&self, bulk: Bulk, context: &Context) -> Result<()> {
         let Bulk { queue, delay, messages, is_open } = bulk;
         let admission = self.admission(&queue, messages.len(), is_open);
-        let opens_way = messages.iter().any(|message| admission.takes_usual_way(message));
+        let opens_path = messages.iter().any(|message| admission.takes_usual_path(message));
         let messages = stream::iter(messages.into_iter().zip(repeat(())));
         let results = self.broker.publish_stream(admission, messages, (!delay.is_zero()).then_some(delay));
         let published = results.map(|((), result)| result).try_collect::<()>().await;
-        self.note((queue, delay), opens_way && published.is_ok(), context.clock().now());
+        self.note((queue, delay), opens_path && published.is_ok(), context.clock().now());
         published
     }
 
-    /// Notes whether a way is open.
-    fn note(&self, way: (String, Duration), is_open: bool, now: Instant) {
+    /// Notes whether a path is open.
+    fn note(&self, path: (String, Duration), is_open: bool, now: Instant) {
         let mut open_until = self.open_until.lock();
         // A program can have a queue for each customer. Forgets the old ones before the map would grow.
         if open_until.len() == open_until.capacity() {
             open_until.retain(|_, end| now < *end);
         }
-        open_until.insert(way, if is_open { after(now, OPEN_TIME) } else { now });
+        open_until.insert(path, if is_open { after(now, OPEN_TIME) } else { now });
     }
 }

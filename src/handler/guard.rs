@@ -9,7 +9,8 @@ use futures::FutureExt;
 use super::error::HandlerError;
 use crate::clock::{Clock, within};
 
-/// Runs a call of a handler. After `limit`, drops it and calls `cancel`, unless the limit `is_lifted` by then.
+/// Runs a call of a handler, and turns a panic into an error. After `limit`, calls `cancel` and drops the call, unless
+/// `is_lifted` returns true then, as it does if a route has its own timeout.
 ///
 /// `start` creates the future in its final place, because each layer around it would otherwise copy it.
 pub(crate) async fn guarded<R, F: Future<Output = Result<R, HandlerError>>>(

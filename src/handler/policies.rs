@@ -1,3 +1,8 @@
+//! [`WithPolicies`], which wraps a handler in validation, a concurrency limit, retries, a circuit breaker and a timeout.
+//!
+//! `apply`, `attempts` and `attempt` nest the policies in the order that the type documents. These retries happen within one
+//! delivery. Those that go through the broker are in `retry_policy.rs`.
+
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;

@@ -11,6 +11,15 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// The number of retries that stands for no limit.
 const UNLIMITED: u32 = u32::MAX;
 
+/// The first delays in seconds, each with its number of retries. On RabbitMQ, each takes a single wait queue.
+const STEPS: [(u64, u32); 5] = [(1, 1), (4, 1), (15, 1), (60, 1), (300, 12)];
+
+/// The delay of all later retries.
+const LAST_STEP: Duration = Duration::from_secs(1_800);
+
+/// The largest share of its delay by which a retry comes early.
+const STEP_JITTER: f64 = 0.1;
+
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
 ///
 /// By default, a message is retried [for a day](Self::for_up_to), so that it outlasts most outages. A policy does
@@ -44,6 +53,7 @@ pub struct RetryPolicy {
 enum Delays {
     List(Vec<Duration>),
     Backoff(Backoff),
+    /// [`STEPS`], and then [`LAST_STEP`]: the delays of the default policy, of `for_up_to` and of `forever`.
     Steps,
 }
 
@@ -169,17 +179,6 @@ impl Default for RetryPolicy {
     }
 }
 
-// JOINED: The delays of the default policy, of `for_up_to` and of `forever`.
-
-/// The first delays in seconds, each with its number of retries. On RabbitMQ, each takes a single wait queue.
-const STEPS: [(u64, u32); 5] = [(1, 1), (4, 1), (15, 1), (60, 1), (300, 12)];
-
-/// The delay of all later retries.
-const LAST_STEP: Duration = Duration::from_secs(1_800);
-
-/// The largest share of its delay by which a retry comes early.
-const STEP_JITTER: f64 = 0.1;
-
 fn first_steps() -> impl Iterator<Item = Duration> {
     STEPS.into_iter().flat_map(|(seconds, retries)| (0..retries).map(move |_| Duration::from_secs(seconds)))
 }
@@ -225,57 +224,20 @@ fn step_retries(duration: Duration) -> u32 {
     retries.saturating_add(u32::try_from(later).unwrap_or(u32::MAX))
 }
 
-#[test]
-fn the_rule_of_a_message_precedes_the_policy() {
-    let second = Duration::from_secs(1);
-    let delays = |retries, pause| {
-        let message =
-            Message::new("").with_retry_rule(Some(crate::clock::backoff::RetryRule { retries, pause }));
-        let delay = |attempt| match RetryPolicy::delays([1, 2, 4].map(Duration::from_secs)).apply(
-            Nack::retry("test"),
-            &message.clone().with_attempt(attempt),
-            &message,
-            Capabilities::new(),
-        ) {
-            Nack::Retry { delay, .. } => delay.map(|delay| delay.as_secs()),
-            _ => None,
-        };
-        (1..10).map_while(delay).collect::<Vec<_>>()
-    };
-    assert_eq!(delays(Some(0), Pause::None), [0; 0]);
-    assert_eq!(delays(Some(2), Pause::None), [0, 0]);
-    assert_eq!(delays(Some(5), Pause::OfConsumer), [1, 2, 4, 4, 4]);
-    assert_eq!(delays(None, Pause::Backoff(Backoff::new(5 * second).with_jitter(0.0))), [5, 10, 20]);
-}
-
-#[test]
-fn the_manual_has_the_defaults() {
-    use crate::testing::defaults_page::{assert_row, time};
-
-    let policy = RetryPolicy::default();
-    let attempts = Vec::from_iter(1..policy.attempts());
-    for alike in attempts.chunk_by(|one, next| step_delay(*one) == step_delay(*next)) {
-        let range = match alike {
-            [first, .., last] => format!("{first} to {last}"),
-            _ => alike[0].to_string(),
-        };
-        assert_row(&[&range, &time(step_delay(alike[0]))]);
-    }
-    assert_row(&[&policy.attempts().to_string(), "none; the message is dead-lettered"]);
-    assert_eq!(policy.delays, Delays::Steps);
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::{delay, jittered_step_delay, retries};
+    use super::{
+        Backoff, Capabilities, Delays, Message, Nack, Pause, RetryPolicy, jittered_step_delay, step_delay,
+        step_retries,
+    };
 
     #[test]
     fn the_last_retry_is_the_first_one_that_covers_the_duration() {
         for seconds in (0..=90).chain([3_679, 3_680, 3_681, 5_480, 5_481, 7_200, 86_400]) {
             let duration = Duration::from_secs(seconds);
-            let delays = Vec::from_iter((1..=step_retries(duration)).map(delay));
+            let delays = Vec::from_iter((1..=step_retries(duration)).map(step_delay));
             let total: Duration = delays.iter().sum();
             assert!(total >= duration, "{seconds}");
             assert!(delays.last().is_none_or(|last| total - *last < duration), "{seconds}");
@@ -285,7 +247,7 @@ mod tests {
     #[test]
     fn the_jitter_changes_the_delays_but_not_their_sum() {
         for (seed, retries) in (0..100).zip((2..70).cycle()) {
-            let plain = Vec::from_iter((1..=retries).map(delay));
+            let plain = Vec::from_iter((1..=retries).map(step_delay));
             let jittered =
                 Vec::from_iter((1..=retries).map(|attempt| jittered_step_delay(attempt, retries, seed)));
             assert_eq!(jittered.iter().sum::<Duration>(), plain.iter().sum::<Duration>(), "{seed}");
@@ -305,6 +267,46 @@ mod tests {
 
     #[test]
     fn extreme_durations_have_one_retry_or_no_end() {
-        assert_eq!([Duration::from_nanos(1), Duration::MAX].map(retries), [1, u32::MAX]);
+        assert_eq!([Duration::from_nanos(1), Duration::MAX].map(step_retries), [1, u32::MAX]);
+    }
+
+    #[test]
+    fn the_rule_of_a_message_precedes_the_policy() {
+        let second = Duration::from_secs(1);
+        let delays = |retries, pause| {
+            let message =
+                Message::new("").with_retry_rule(Some(crate::clock::backoff::RetryRule { retries, pause }));
+            let delay = |attempt| match RetryPolicy::delays([1, 2, 4].map(Duration::from_secs)).apply(
+                Nack::retry("test"),
+                &message.clone().with_attempt(attempt),
+                &message,
+                Capabilities::new(),
+            ) {
+                Nack::Retry { delay, .. } => delay.map(|delay| delay.as_secs()),
+                _ => None,
+            };
+            (1..10).map_while(delay).collect::<Vec<_>>()
+        };
+        assert_eq!(delays(Some(0), Pause::None), [0; 0]);
+        assert_eq!(delays(Some(2), Pause::None), [0, 0]);
+        assert_eq!(delays(Some(5), Pause::OfConsumer), [1, 2, 4, 4, 4]);
+        assert_eq!(delays(None, Pause::Backoff(Backoff::new(5 * second).with_jitter(0.0))), [5, 10, 20]);
+    }
+
+    #[test]
+    fn the_manual_has_the_defaults() {
+        use crate::testing::defaults_page::{assert_row, time};
+
+        let policy = RetryPolicy::default();
+        let attempts = Vec::from_iter(1..policy.attempts());
+        for alike in attempts.chunk_by(|one, next| step_delay(*one) == step_delay(*next)) {
+            let range = match alike {
+                [first, .., last] => format!("{first} to {last}"),
+                _ => alike[0].to_string(),
+            };
+            assert_row(&[&range, &time(step_delay(alike[0]))]);
+        }
+        assert_row(&[&policy.attempts().to_string(), "none; the message is dead-lettered"]);
+        assert_eq!(policy.delays, Delays::Steps);
     }
 }

@@ -65,14 +65,13 @@ use futures::future::BoxFuture;
 
 pub use crate::handler::routes::Undecoded;
 
-use self::kinds::Reading;
-use super::routes::RoutePolicy;
+use self::kinds::KindLookup;
 use crate::codec::field::find;
 use crate::codec::queue::Queue;
 use crate::codec::{Codec, json_of, refuse_spring_batch};
 use crate::error::BoxError;
 use crate::handler::retry_policy::RetryPolicy;
-use crate::handler::routes::{FindRoute, Routes, cut_kind};
+use crate::handler::routes::{FindRoute, RoutePolicy, Routes, cut_kind};
 use crate::handler::unknown_kinds::UnknownKinds;
 use crate::handler::{Context, Decoder, Handler, HandlerError, WithState, guarded};
 use crate::message::Message;
@@ -92,7 +91,7 @@ pub struct Router<S = (), O = ()> {
     /// Fetches what the rule needs to read a message. Its errors count like those of a codec.
     lookup: Option<Decoder<()>>,
     routes: Arc<Routes>,
-    /// The call of each route from 1.
+    /// The route with the number `n` in `routes` is at the index `n - 1`.
     calls: Vec<Box<dyn Call<O>>>,
     fallback: Option<Box<dyn Call<O>>>,
     envelope: Option<Envelope>,
@@ -107,14 +106,14 @@ impl<O> Router<(), O> {
     /// That field is the first of: the `type` on RabbitMQ, the name of a BullMQ job, the `detail-type` of EventBridge, the
     /// routing key on RabbitMQ, and the subject on NATS.
     pub fn new() -> Self {
-        Self::finding(kinds::of_broker)
+        Self::with_rule(kinds::of_broker)
     }
 
     /// Creates a router that takes the kind from the routing key on RabbitMQ, the subject on NATS, or the topic on Kafka.
     ///
     /// A retry or a redrive on Kafka has the topic of its first record.
     pub fn by_routing_key() -> Self {
-        Self::finding(kinds::of_route)
+        Self::with_rule(kinds::of_route)
     }
 
     /// Creates a router that takes the kind from a header of any type. Its name may differ in case.
@@ -122,7 +121,7 @@ impl<O> Router<(), O> {
     /// If the header is a list, the kind is its first element that has a route.
     pub fn by_header(name: impl Into<String>) -> Self {
         let name = name.into();
-        Self::finding(move |message| kinds::of_header(message, &name))
+        Self::with_rule(move |message| kinds::of_header(message, &name))
     }
 
     /// Creates a router that takes the kind from a field of the JSON body, such as `type` or `Records.0.eventName`.
@@ -131,13 +130,13 @@ impl<O> Router<(), O> {
     /// set [`payload_field`](Self::payload_field).
     pub fn by_field(path: impl Into<String>) -> Self {
         let path = path.into();
-        Self::finding(move |message| kinds::of_field(message, &path))
+        Self::with_rule(move |message| kinds::of_field(message, &path))
     }
 
     /// Creates a router for [CloudEvents](https://cloudevents.io), in binary mode or as JSON. The kind is the `type` of the
     /// event, and the payload is its data.
     pub fn by_cloud_events() -> Self {
-        Self { envelope: Some(Envelope::CloudEvent), ..Self::finding(kinds::of_cloud_event) }
+        Self { envelope: Some(Envelope::CloudEvent), ..Self::with_rule(kinds::of_cloud_event) }
     }
 
     /// Creates a router that takes the kind from a function.
@@ -148,10 +147,10 @@ impl<O> Router<(), O> {
     ///     windlass::Router::by(|message| Some(message.route()?.key.rsplit_once('.')?.0.to_owned()));
     /// ```
     pub fn by<K: Into<String>>(kind: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> Self {
-        Self::finding(move |message| kinds::of_function(message, kind(message).map(Into::into)))
+        Self::with_rule(move |message| kinds::of_function(message, kind(message).map(Into::into)))
     }
 
-    fn finding(read: impl Fn(&Message) -> Reading<'_> + Send + Sync + 'static) -> Self {
+    fn with_rule(read: impl Fn(&Message) -> KindLookup<'_> + Send + Sync + 'static) -> Self {
         let rule = Arc::new(Rule::new(read));
         Self {
             state: (),
@@ -340,7 +339,59 @@ impl<S, O> fmt::Debug for Router<S, O> {
     }
 }
 
-// JOINED: One route, without the types of its payload and its handler.
+/// The handler of a route, with settings that replace those of the consumer for its kind.
+///
+/// ```
+/// use std::time::Duration;
+/// use windlass::consumer::RetryPolicy;
+/// use windlass::router::Route;
+/// use windlass::{Context, HandlerError, Router};
+///
+/// async fn send_code(phone: String, _: Context) -> Result<(), HandlerError> { Ok(()) }
+/// async fn export(account: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
+///
+/// let twice = RetryPolicy::delays([1, 5].map(Duration::from_secs));
+/// let router = Router::new()
+///     .route("login.code", Route::new(send_code).retry_policy(twice))
+///     .route("export", Route::new(export).timeout(Duration::from_hours(2)));
+/// ```
+///
+/// If the handler is another router, the settings apply to those of its routes that have none of their own.
+#[must_use]
+pub struct Route<H> {
+    handler: H,
+    policy: RoutePolicy,
+}
+
+impl<H> Route<H> {
+    /// Wraps anything that [`Router::route`] takes as a handler.
+    pub fn new(handler: H) -> Self {
+        Self { handler, policy: RoutePolicy::default() }
+    }
+
+    /// Sets the number and the delays of retries. Default: the [policy](crate::QueueConsumer::retry_policy) of the consumer.
+    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
+        self.policy.retries = Some(policy);
+        self
+    }
+
+    /// Sets the timeout for each call, which may be shorter or longer than that of the consumer. Default: the
+    /// [timeout](crate::QueueConsumer::timeout) of the consumer.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.policy.timeout = Some(limit);
+        self
+    }
+}
+
+impl<H> fmt::Debug for Route<H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RoutePolicy { retries, timeout } = &self.policy;
+        f.debug_struct("Route")
+            .field("retry_policy", retries)
+            .field("timeout", timeout)
+            .finish_non_exhaustive()
+    }
+}
 
 /// The handler of a route: any [`Handler`], or an async function of the state `S`, the payload `T` and the context.
 ///
@@ -393,6 +444,20 @@ where
     }
 }
 
+#[diagnostic::do_not_recommend]
+impl<S, T, O, M, H: IntoHandler<S, T, O, M>> IntoHandler<S, T, O, Route<M>> for Route<H> {
+    type Handler = H::Handler;
+
+    fn into_handler(self, state: &S) -> H::Handler {
+        self.handler.into_handler(state)
+    }
+
+    fn policy(&self) -> Option<RoutePolicy> {
+        Some(self.handler.policy().unwrap_or_default().within(&self.policy))
+    }
+}
+
+/// One route, without the types of its payload and its handler.
 trait Call<O>: Send + Sync {
     fn call<'a>(
         &'a self,
@@ -401,6 +466,7 @@ trait Call<O>: Send + Sync {
     ) -> BoxFuture<'a, Result<O, HandlerError>>;
 }
 
+/// A route that opens the envelope, decodes the payload, and calls its handler.
 struct Decoding<T, H> {
     decoder: Decoder<T>,
     handler: H,
@@ -423,75 +489,6 @@ impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Decoding<T, H> {
             context.set_handled(true);
             self.handler.handle_owned(payload, context).await
         })
-    }
-}
-
-// JOINED: A route with its own retry policy and timeout.
-
-/// The handler of a route, with settings that replace those of the consumer for its kind.
-///
-/// ```
-/// use std::time::Duration;
-/// use windlass::consumer::RetryPolicy;
-/// use windlass::router::Route;
-/// use windlass::{Context, HandlerError, Router};
-///
-/// async fn send_code(phone: String, _: Context) -> Result<(), HandlerError> { Ok(()) }
-/// async fn export(account: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
-///
-/// let twice = RetryPolicy::delays([1, 5].map(Duration::from_secs));
-/// let router = Router::new()
-///     .route("login.code", Route::new(send_code).retry_policy(twice))
-///     .route("export", Route::new(export).timeout(Duration::from_hours(2)));
-/// ```
-///
-/// If the handler is another router, the settings apply to those of its routes that have none of their own.
-#[must_use]
-pub struct Route<H> {
-    handler: H,
-    policy: RoutePolicy,
-}
-
-impl<H> Route<H> {
-    /// Wraps anything that [`Router::route`](Router::route) takes as a handler.
-    pub fn new(handler: H) -> Self {
-        Self { handler, policy: RoutePolicy::default() }
-    }
-
-    /// Sets the number and the delays of retries. Default: the [policy](crate::QueueConsumer::retry_policy) of the consumer.
-    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.policy.retries = Some(policy);
-        self
-    }
-
-    /// Sets the timeout for each call, which may be shorter or longer than that of the consumer. Default: the
-    /// [timeout](crate::QueueConsumer::timeout) of the consumer.
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.policy.timeout = Some(limit);
-        self
-    }
-}
-
-#[diagnostic::do_not_recommend]
-impl<S, T, O, M, H: IntoHandler<S, T, O, M>> IntoHandler<S, T, O, Route<M>> for Route<H> {
-    type Handler = H::Handler;
-
-    fn into_handler(self, state: &S) -> H::Handler {
-        self.handler.into_handler(state)
-    }
-
-    fn policy(&self) -> Option<RoutePolicy> {
-        Some(self.handler.policy().unwrap_or_default().within(&self.policy))
-    }
-}
-
-impl<H> fmt::Debug for Route<H> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RoutePolicy { retries, timeout } = &self.policy;
-        f.debug_struct("Route")
-            .field("retry_policy", retries)
-            .field("timeout", timeout)
-            .finish_non_exhaustive()
     }
 }
 
@@ -519,10 +516,9 @@ impl<O: Send> Call<O> for WithPolicy<O> {
     }
 }
 
-// JOINED: Chooses the route of a message from the program's rule and from the header `windlass-kind`.
+type Read = dyn Fn(&Message) -> KindLookup<'_> + Send + Sync;
 
-type Read = dyn Fn(&Message) -> Reading<'_> + Send + Sync;
-
+/// Chooses the route of a message from the program's rule, and from the header `windlass-kind` if that finds no kind.
 struct Rule {
     read: Box<Read>,
 }
@@ -536,36 +532,36 @@ enum Choice<'a> {
 }
 
 impl Rule {
-    fn new(read: impl Fn(&Message) -> Reading<'_> + Send + Sync + 'static) -> Self {
+    fn new(read: impl Fn(&Message) -> KindLookup<'_> + Send + Sync + 'static) -> Self {
         Self { read: Box::new(read) }
     }
 
     #[inline]
-    fn read<'a>(&self, message: &'a Message) -> Reading<'a> {
+    fn read<'a>(&self, message: &'a Message) -> KindLookup<'a> {
         (self.read)(message)
     }
 
     /// Returns true if the message has its kind from `with_kind` alone, and so is not in the format that the rule expects.
     fn is_filled_in(&self, message: &Message) -> bool {
-        message.kind().is_some() && matches!(self.read(message), Reading::Missing(_))
+        message.kind().is_some() && matches!(self.read(message), KindLookup::Missing(_))
     }
 
     #[inline]
-    fn choose<'a>(&self, routes: &Routes, message: &'a Message, reading: Reading<'a>) -> Choice<'a> {
+    fn choose<'a>(&self, routes: &Routes, message: &'a Message, reading: KindLookup<'a>) -> Choice<'a> {
         let route = match &reading {
-            Reading::Kind(text) | Reading::Placeholder { text, .. } => routes.number(text),
-            Reading::Kinds(kinds) => kinds.iter().find_map(|kind| routes.number(kind)),
-            Reading::Missing(_) | Reading::Unreadable(_) => None,
+            KindLookup::Kind(text) | KindLookup::Placeholder { text, .. } => routes.number(text),
+            KindLookup::Kinds(kinds) => kinds.iter().find_map(|kind| routes.number(kind)),
+            KindLookup::Missing(_) | KindLookup::Unreadable(_) => None,
         };
         route.map_or_else(|| Self::fill_in(routes, message, reading), Choice::Route)
     }
 
     /// Decides on a message for which the rule has found no route.
-    fn fill_in<'a>(routes: &Routes, message: &'a Message, reading: Reading<'a>) -> Choice<'a> {
+    fn fill_in<'a>(routes: &Routes, message: &'a Message, reading: KindLookup<'a>) -> Choice<'a> {
         match reading {
-            Reading::Kind(kind) => Choice::Unknown(kind),
-            Reading::Kinds(kinds) => Choice::Unknown(kinds.into_iter().next().unwrap_or_default().into()),
-            Reading::Placeholder { reason, .. } | Reading::Missing(reason) => {
+            KindLookup::Kind(kind) => Choice::Unknown(kind),
+            KindLookup::Kinds(kinds) => Choice::Unknown(kinds.into_iter().next().unwrap_or_default().into()),
+            KindLookup::Placeholder { reason, .. } | KindLookup::Missing(reason) => {
                 let published = message.kind();
                 match (published.and_then(|kind| routes.number(kind)), published) {
                     (Some(route), _) => Choice::Route(route),
@@ -574,7 +570,7 @@ impl Rule {
                 }
             }
             // The hidden kind may differ from `windlass-kind`, so that header can neither route nor delete the message.
-            Reading::Unreadable(reason) => Choice::NoKind(reason),
+            KindLookup::Unreadable(reason) => Choice::NoKind(reason),
         }
     }
 }
@@ -589,8 +585,7 @@ impl FindRoute for Rule {
     }
 }
 
-// JOINED: Takes the payload out of the envelope in which a producer has sent it.
-
+/// The wrapper in which a producer has sent the payload.
 enum Envelope {
     CloudEvent,
     /// A JSON body with the payload at this path.

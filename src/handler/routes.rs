@@ -14,8 +14,8 @@ use rustc_hash::FxHashMap;
 
 use super::concurrency::Concurrency;
 use super::guard::caught;
+use super::retry_policy::RetryPolicy;
 use crate::error::text::cut;
-use crate::handler::retry_policy::RetryPolicy;
 use crate::message::Message;
 
 /// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
@@ -37,6 +37,8 @@ pub(crate) trait FindRoute: Send + Sync {
 }
 
 /// The kinds of a router. Each has a route with a number from 1. All other messages have the route [`Self::OTHER`].
+///
+/// `handlers` and `limits` are indexed by that number, and `kinds` by the number minus 1. Only `add` may lengthen them.
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Routes {
@@ -151,9 +153,7 @@ impl fmt::Debug for Routes {
     }
 }
 
-// JOINED: The settings with which one route of a router replaces those of its consumer.
-
-/// `None` leaves a setting to the consumer.
+/// The settings with which one route replaces those of its consumer. `None` leaves a setting to the consumer.
 #[derive(Debug, Clone, Default)]
 #[cfg_attr(not(feature = "json"), allow(unreachable_pub))]
 pub struct RoutePolicy {

@@ -1,3 +1,5 @@
+//! Adapts a `tower::Service` to a handler, and maps the errors of tower's layers to those of a handler.
+
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Instant;

@@ -12,11 +12,11 @@ use super::routes::cut_kind;
 const LOG: &str = "windlass::router";
 
 /// The time for which the messages of an unknown kind are postponed.
-const PATIENCE: Duration = Duration::from_secs(600);
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The time without a message after which a kind is new again. Otherwise, a stray message or a rollback would take the
 /// protection from the next deploy.
-const MEMORY: Duration = Duration::from_secs(3_600);
+const FORGET_AFTER: Duration = Duration::from_secs(3_600);
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -26,13 +26,14 @@ const MAX_KINDS: usize = 10_000;
 /// The number of kinds that are logged.
 const MAX_LOGGED: usize = 100;
 
+/// The unknown kinds of one router or typed queue. They are only in memory, so a restart begins their grace period again.
 pub(crate) struct UnknownKinds {
     seen: Mutex<Seen>,
-    /// The end of the warning.
+    /// The advice with which the warning ends.
     fix: &'static str,
 }
 
-/// The place and the time at which a message of an unknown kind is seen.
+/// The queue and the time at which a message of an unknown kind is seen.
 pub(crate) struct Sighting<'a> {
     pub(crate) queue: &'a str,
     pub(crate) now: Instant,
@@ -57,15 +58,15 @@ impl Seen {
     fn note(&mut self, kind: &str, now: Instant) -> (Duration, bool) {
         let since = |time: Instant| now.saturating_duration_since(time);
         if let Some((first, last)) = self.times.get_mut(kind) {
-            if since(replace(last, now)) >= MEMORY {
+            if since(replace(last, now)) >= FORGET_AFTER {
                 *first = now;
             }
             return (since(*first), false);
         }
         // A kind may give up its place only after it has stayed away for longer than any postponed message.
-        let is_in_use = |(_, (_, last)): (_, &(Instant, Instant))| since(*last) < PATIENCE;
+        let is_in_use = |(_, (_, last)): (_, &(Instant, Instant))| since(*last) < GRACE_PERIOD;
         if self.times.len() == MAX_KINDS && self.times.iter().next().is_some_and(is_in_use) {
-            return (PATIENCE, false);
+            return (GRACE_PERIOD, false);
         }
         self.times.insert(kind.into(), (now, now));
         self.logged = self.logged.saturating_add(1);
@@ -106,14 +107,17 @@ impl UnknownKinds {
             );
         }
         let delay = delay(age, sighting.has_exact_attempts);
-        HandlerError::UnknownKind { kind: kind.to_owned(), retry_after: (age < PATIENCE).then_some(delay) }
+        HandlerError::UnknownKind {
+            kind: kind.to_owned(),
+            retry_after: (age < GRACE_PERIOD).then_some(delay),
+        }
     }
 }
 
 /// Returns the delay for a kind of this age. There are few different ones, because RabbitMQ needs a queue for each.
 ///
-/// Each return is another chance to meet a newer process. But if each delivery is an attempt, that process takes
-/// the returns for failures. There, a message returns at most three times.
+/// Each redelivery is another chance to reach a newer process. But if each delivery is an attempt, that process takes
+/// the redeliveries for failures. There, a message is postponed at most three times.
 fn delay(age: Duration, has_exact_attempts: bool) -> Duration {
     match (has_exact_attempts, age.as_secs() / 60) {
         (true, 0) => MINUTE / 4,
@@ -130,7 +134,7 @@ fn the_memory_is_bounded_and_makes_room_for_later_kinds() {
     let (mut seen, now) = (Seen::default(), SystemClock.now());
     let logged = (0..2 * MAX_KINDS).filter(|number| seen.note(&number.to_string(), now).1).count();
     assert_eq!((logged, seen.times.len()), (MAX_LOGGED, MAX_KINDS));
-    assert_eq!(seen.note("new", now + MINUTE).0, PATIENCE);
+    assert_eq!(seen.note("new", now + MINUTE).0, GRACE_PERIOD);
     assert_eq!(seen.note("7", now + MINUTE).0, MINUTE);
-    assert_eq!(seen.note("new", now + 2 * PATIENCE).0, Duration::ZERO);
+    assert_eq!(seen.note("new", now + 2 * GRACE_PERIOD).0, Duration::ZERO);
 }

@@ -1,4 +1,7 @@
-//! Waits for each tick of a schedule, and publishes it.
+//! The task of a schedule: waits for each tick, and publishes it.
+//!
+//! Every replica publishes every tick with `publish_once`, and the queue drops all but the first. So a tick must have the
+//! same deduplication key in all replicas and releases. Times of type `i64` are in milliseconds since the Unix epoch.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,15 +18,25 @@ use crate::message::Message;
 const LOG: &str = "windlass::schedule";
 
 /// The longest sleep. Timers ignore a clock that is set, and stand still while a machine is suspended.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const MAX_SLEEP: Duration = Duration::from_secs(10);
 
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100));
+
+/// The age up to which the latest tick still runs.
+const CATCH_UP: i64 = 30 * 24 * HOUR;
+
+/// The largest step back of the clock after which the schedule waits for the time at which it was.
+const STEP_BACK: i64 = 24 * HOUR;
+
+/// The age up to which a running process publishes every tick. So a busy moment skips none, and an outage causes no flood.
+const GRACE: i64 = 10_000;
 
 pub(super) struct Publisher {
     broker: Broker,
     clock: Arc<dyn Clock>,
     definition: Definition,
     cursor: Cursor,
+    /// The only deduplication window that the queue accepts, if it has such a limit.
     fixed_window: Option<Duration>,
     /// The number of publishes that have failed since the last success.
     failures: u32,
@@ -82,7 +95,7 @@ impl Publisher {
                         "failed to publish a tick of the schedule; trying again"
                     );
                     self.failures = self.failures.saturating_add(1);
-                    self.clock.sleep(PAUSES.delay(self.failures, 0)).await;
+                    self.clock.sleep(RETRY_BACKOFF.delay(self.failures, 0)).await;
                 }
             }
         }
@@ -104,8 +117,8 @@ impl Publisher {
             if left.is_zero() {
                 return Some(tick);
             }
-            // A controlled clock never jumps, and each look would slow down a test that skips a year.
-            let longest = if self.clock.controlled().is_some() { Duration::MAX } else { LOOK_AGAIN };
+            // A controlled clock never jumps, and each wake-up would slow down a test that skips a year.
+            let longest = if self.clock.controlled().is_some() { Duration::MAX } else { MAX_SLEEP };
             self.clock.sleep(left.min(longest)).await;
         }
     }
@@ -135,22 +148,10 @@ fn text(time: i64) -> String {
     }
 }
 
-// JOINED: Decides which tick a process publishes next. Does no I/O, and reads no clock.
-// JOINED:
-// JOINED: All times are in milliseconds since the Unix epoch.
-
-/// The age up to which the latest tick still runs.
-const CATCH_UP: i64 = 30 * 24 * HOUR;
-
-/// The largest step back of the clock after which the schedule waits for the time at which it was.
-const STEP_BACK: i64 = 24 * HOUR;
-
-/// The age up to which a running process publishes every tick. So a busy moment skips none, and an outage causes no flood.
-const GRACE: i64 = 10_000;
-
+/// Decides which tick this process publishes next. Does no I/O, and reads no clock.
 pub(super) struct Cursor {
     calendar: Calendar,
-    /// All ticks up to this time are published, or skipped for good.
+    /// All ticks up to this time are published, or permanently skipped.
     done: i64,
     /// The first two ticks after `done`.
     next: Option<i64>,
@@ -198,8 +199,8 @@ impl Cursor {
         self.following = self.next.and_then(|next| self.calendar.first_after(next));
     }
 
-    /// Returns the time for which the queue must remember the next tick: while it is the latest one, and then long enough for
-    /// a replica whose clock is behind. A frequent schedule so keeps few keys.
+    /// Returns the time for which the queue must remember the next tick: while it is the latest one, and then long enough
+    /// for a replica whose clock is behind. A frequent schedule so keeps few keys.
     pub(super) fn window(&self) -> Duration {
         let gap = self
             .next

@@ -63,7 +63,7 @@ use crate::error::{Error, ErrorKind};
 use crate::handler::{Context, HandlerError};
 use crate::message::{Digest, Identity, Message};
 
-/// The namespace of the keys.
+/// The UUID namespace of the keys. They are stored, so with another one, earlier messages would not count as duplicates.
 const NAMESPACE: Uuid = Uuid::from_u128(0x5b0e_6c1a_94d3_4f27_8a41_c7e9_32d8_6f05);
 
 /// Creates the keys with which one consumer recognizes its duplicates. The [module](self) has an example.

@@ -77,11 +77,21 @@ pub use relay::{Relay, relay};
 #[doc(no_inline)]
 pub use crate::transaction::Row;
 
+use super::row::{GROUPED, note_group};
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::codec::queue::{Queue, check_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
+
+const QUEUE: &str = Message::DESTINATIONS[0];
+const TOPIC: &str = Message::DESTINATIONS[1];
+const EXCHANGE: &str = Message::DESTINATIONS[2];
+const ROUTING_KEY: &str = "windlass-to-key";
+const ORDER_KEY: &str = Message::ORDER_KEY;
+
+/// Stores that an exchange may have no queue for the key. An older relay ignores it, and dead-letters such a message.
+const BROADCAST: &str = "windlass-broadcast";
 
 /// Prepares messages for the queue from which a [`relay`] publishes them. The [module](self) has an example.
 #[derive(Debug, Clone)]
@@ -142,20 +152,6 @@ impl Outbox {
     }
 }
 
-// JOINED: The destination of a message in an outbox, and the headers that store it.
-
-const QUEUE: &str = Message::DESTINATIONS[0];
-const TOPIC: &str = Message::DESTINATIONS[1];
-const EXCHANGE: &str = Message::DESTINATIONS[2];
-const ROUTING_KEY: &str = "windlass-to-key";
-const ORDER_KEY: &str = Message::ORDER_KEY;
-
-/// Stores that an exchange may have no queue for the key. An older relay ignores it, and dead-letters such a message.
-const BROADCAST: &str = "windlass-broadcast";
-
-/// Stores that the key is also the group on an SQS FIFO queue.
-const GROUPED: &str = "windlass-group-by-key";
-
 /// The place to which a relay publishes a message. A text converts into the queue with that name.
 ///
 /// ```
@@ -177,8 +173,13 @@ pub struct Destination {
 enum Kind {
     Queue,
     Topic,
-    Exchange { routing_key: String },
-    Listeners { routing_key: String },
+    Exchange {
+        routing_key: String,
+    },
+    /// An exchange that may have no queue for the key.
+    Listeners {
+        routing_key: String,
+    },
 }
 
 impl Destination {
@@ -202,7 +203,7 @@ impl Destination {
         Self { kind: Kind::Listeners { routing_key: key.into() }, ..Self::queue(exchange) }
     }
 
-    /// Keeps the [order](super#order) among the messages with this key, such as the number of an order.
+    /// Keeps the [order](self#order) among the messages with this key, such as the number of an order.
     ///
     /// The destination does not get this key. If it is a keyed queue, use [`Message::with_key`] instead.
     pub fn ordered_by(self, key: impl ToString) -> Self {
@@ -261,22 +262,13 @@ impl Destination {
     /// Returns true if this destination will never accept the message that has failed with `error`.
     ///
     /// A missing queue or permission is not final, because a deploy can still add it.
-    fn refuses_for_good(&self, error: &Error) -> bool {
+    fn refuses_permanently(&self, error: &Error) -> bool {
         match error.kind() {
             ErrorKind::Unsupported => true,
             // The exchange has no queue for the routing key. A retry would hold up the messages for other keys.
             ErrorKind::Unroutable => matches!(self.kind, Kind::Exchange { .. }),
             _ => error.is_about_message(),
         }
-    }
-}
-
-/// Stores whether the key of a message in an outbox is also its group. Leaves any other message as it is.
-pub(crate) fn note_group(message: Message) -> Message {
-    if message.is_in_outbox() && message.is_grouped_by_key() {
-        message.with_header(GROUPED, true)
-    } else {
-        message
     }
 }
 

@@ -10,6 +10,9 @@ use crate::source::json;
 
 const OPERATION: &str = "create row";
 
+/// The header of an outbox message which stores that the key is also the group on an SQS FIFO queue.
+pub(super) const GROUPED: &str = "windlass-group-by-key";
+
 /// A message with its queue, ready to be [published in a transaction](super::PublishExt::publish).
 ///
 /// [`Queue::row`] and [`Row::new`] create one for a queue in the database, and [`Outbox::row`](crate::outbox::Outbox::row)
@@ -63,7 +66,7 @@ impl Row {
     }
 
     fn edit(self, change: impl FnOnce(Message) -> Message) -> Self {
-        let message = super::outbox::note_group(change(self.message));
+        let message = note_group(change(self.message));
         let Ok(properties) = write(&message) else {
             unreachable!("only a float can fail, and the others were written before");
         };
@@ -93,6 +96,15 @@ impl Row {
     /// Returns the message that the statement stores. A fake database can publish it to a queue in memory.
     pub fn message(&self) -> &Message {
         &self.message
+    }
+}
+
+/// Stores whether the key of a message in an outbox is also its group. Leaves any other message as it is.
+pub(super) fn note_group(message: Message) -> Message {
+    if message.is_in_outbox() && message.is_grouped_by_key() {
+        message.with_header(GROUPED, true)
+    } else {
+        message
     }
 }
 

@@ -10,10 +10,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, cannot_expire, refuse_expiration};
 use crate::source::{Body, DeadLetter, SourceOptions};
 
-/// Takes an operation and a text, and returns an error if the broker cannot use the text.
+/// A check of a text, such as a queue name. Takes the operation to name in its error, and the text.
 pub type CheckText = fn(&'static str, &str) -> Result<()>;
 
-/// Returns the caveats of a command for a queue. Each names the difference and its cause, like the text of an error.
+/// Takes a command and a queue, and returns a sentence for each thing that a copy of a message loses, with its cause. See
+/// [`Broker::caveats`](crate::Broker::caveats).
 pub type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
 
 /// The facts about a broker, as [`Backend::facts`](super::Backend::facts) returns them.
@@ -40,7 +41,7 @@ pub struct BrokerFacts {
     pub has_priorities: bool,
     /// The longest [expiration](Message::with_expiration) of a message. Default: `None`, so that no message can have one.
     pub max_expiration: Option<Duration>,
-    /// The waiting messages that an operator can list. Default: [`LiveFacts::NONE`].
+    /// What operators can do with waiting messages, such as list or delete them. Default: [`LiveFacts::NONE`].
     pub live: LiveFacts,
     /// True if the backend obeys [`SourceOptions::dead_letter_queue`]. Default: false.
     pub has_dead_letter_queues: bool,
@@ -56,28 +57,33 @@ pub struct BrokerFacts {
     /// The number of messages that [`publish_all`](crate::broker::Broker::publish_all) publishes at once to any other queue.
     /// Default: 4,096.
     pub max_unconfirmed: usize,
-    /// True if `publish` keeps the order of concurrent calls until one fails. Only a redrive then needs serial publishing.
+    /// True if `publish` keeps the order of concurrent calls until one fails. `publish_all` then ignores
+    /// [`needs_serial_publishing`](Self::needs_serial_publishing), and only a redrive or a forward obeys it. Default: false.
     pub orders_publishes: bool,
-    /// The size from which a message keeps its order only if no other one is unconfirmed.
+    /// The size in bytes from which a message keeps its order only if no other one is unconfirmed, so that `publish_all`
+    /// sends it alone. Default: `None`.
     pub serial_size: Option<usize>,
-    /// True if a message has a property for its priority, so that a copy needs no header for it.
+    /// True if the broker stores a priority in a property, so that a copy needs no header for it. Default: false.
     pub has_priority_property: bool,
     /// Returns the bytes that the broker needs for a compressed body of this size, which decide whether compression pays.
     /// Default: that size.
     pub stored_size: fn(usize) -> usize,
-    /// True if dead letters can go to another broker.
+    /// True if a source can send its dead letters to a queue of another broker. Default: false.
     pub has_dead_letter_brokers: bool,
-    /// True if the backend has `request`, and takes `reply_to` as the name of a queue.
+    /// True if the backend implements [`request`](super::Backend::request), and takes [`Message::reply_to`] as the name of a
+    /// queue. Default: false.
     pub has_requests: bool,
-    /// True if the backend obeys [`SourceOptions::consumer_tag`].
+    /// True if the backend obeys [`SourceOptions::consumer_tag`]. Default: false.
     pub has_consumer_tags: bool,
-    /// Refuses a name that no queue can have.
+    /// Returns an error for a name that no new queue can have on this broker. Default: accepts all names.
     pub check_name: CheckText,
-    /// Refuses a delay for a queue.
+    /// Takes a queue and a delay, and returns an error if a publish cannot have that delay. Default: accepts all.
     pub check_delay: fn(&str, Duration) -> Result<()>,
-    /// Refuses `publish_once` for a queue, or this window of a key.
+    /// Takes a queue and a deduplication window, and returns an error if `publish_once` cannot use them: `Unsupported` if
+    /// the queue has no deduplication at all. Default: accepts all.
     pub check_window: fn(&str, Duration) -> Result<()>,
-    /// Refuses a message that is too large in any stored form. A driver also checks the exact size.
+    /// Returns an error for a message that is too large in any stored form. The backend must still check the exact size when
+    /// it publishes. Default: accepts all.
     pub check_size: fn(&Message) -> Result<()>,
     /// Returns what a copy cannot keep, for [`Broker::caveats`](crate::Broker::caveats). Default: nothing.
     pub caveats: FindCaveats,
@@ -145,7 +151,8 @@ impl BrokerFacts {
             .map_err(|error| error.with_context("queue", queue))
     }
 
-    /// Refuses a priority that the broker would ignore. Nobody could remove that of a copy or a dead letter.
+    /// Refuses a priority that the broker would ignore. A copy or a dead letter passes, because nobody could
+    /// remove its priority.
     fn check_priority(&self, message: &Message) -> Result<()> {
         if message.is_copy() || DeadLetter::of(message).is_some() {
             return Ok(());

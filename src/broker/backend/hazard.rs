@@ -1,4 +1,6 @@
 //! The settings of RabbitMQ policies that delete messages, dead letters or retries, and the warning about them.
+//!
+//! The RabbitMQ driver finds them through the management API, and the overview shows the warning.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,6 +20,7 @@ pub(crate) struct Hazards {
     pub(crate) of_wait_queues: Vec<Hazard>,
 }
 
+/// One limit that a policy sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hazard {
     pub(crate) policy: String,
@@ -28,6 +31,7 @@ pub(crate) struct Hazard {
     /// True for a delivery limit on a keyed queue with a dead-letter exchange, which keeps the messages but not their order.
     pub(crate) only_reorders: bool,
     pub(crate) limit: Limit,
+    /// In milliseconds for `Expires` and `MessageTtl`, and otherwise a count of messages, bytes or deliveries.
     pub(crate) value: u64,
 }
 
@@ -73,6 +77,7 @@ impl Threatened {
         })
     }
 
+    /// Completes "so RabbitMQ will", by the limit and by whether it hits the dead-letter queue and the wait queues.
     fn consequence(&self, hazard: &Hazard) -> &'static str {
         match (hazard.limit, self.dead_letters.contains(hazard), self.waits.contains(hazard)) {
             (Limit::Deliveries, ..) if hazard.only_reorders => {

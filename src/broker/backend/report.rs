@@ -1,15 +1,15 @@
-//! The facts about a queue that only a management API has, and not the connection.
+//! The facts about a queue that only RabbitMQ's management API has, and how they complete a [`Survey`] from the connection.
 
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 use super::hazard::Hazards;
-use super::survey::{Purpose, Totals};
+use super::survey::{Estimates, Presence, Purpose, Survey, Totals};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::error::Result;
 
-/// Lists queues by other means than the connection.
+/// Lists queues through the management API, each with its [`Report`].
 pub(crate) type Catalog = Box<dyn Fn() -> BoxFuture<'static, Result<Vec<ListedQueue>>> + Send + Sync>;
 
 /// The facts that a [`Catalog`] has about a queue. Its numbers can be 10 s old.
@@ -17,6 +17,7 @@ pub(crate) type Catalog = Box<dyn Fn() -> BoxFuture<'static, Result<Vec<ListedQu
 pub(crate) struct Report {
     /// Without the wait queues. `None` for a new queue, and if the broker collects no statistics.
     pub(crate) stats: Option<QueueStats>,
+    /// The age of the oldest message, if the broker reports it.
     pub(crate) oldest: Option<Duration>,
     pub(crate) has_consumers: Option<bool>,
     pub(crate) totals: Option<Totals>,
@@ -59,4 +60,21 @@ impl Step {
 pub(crate) struct WaitQueue {
     pub(crate) name: String,
     pub(crate) messages: u64,
+}
+
+impl Survey {
+    /// Adds the facts that only a management API has. Those of the connection are fresher, so they stay.
+    pub(crate) fn with_report(mut self, report: &Report) -> Self {
+        let waiting: u64 = report.wait_queues.iter().map(|queue| queue.messages).sum();
+        self.stats.delayed = report.stats.map(|stats| stats.delayed.unwrap_or(0) + waiting);
+        self.stats.in_flight = report.stats.and_then(|stats| stats.in_flight);
+        self.estimates = Estimates { ready: self.estimates.ready, ..Estimates::ALL };
+        // A consumer that changes its prefetch has no subscription for a moment, and one that drains has none at all.
+        if self.presence == Presence::Absent
+            && (report.has_consumers == Some(true) || self.stats.in_flight > Some(0))
+        {
+            self.presence = Presence::Unknown;
+        }
+        Self { totals: report.totals, purpose: report.purpose, ..self }
+    }
 }

@@ -46,9 +46,9 @@ pub struct PublishOnce<'a> {
 pub struct RegisterSchedule<'a> {
     /// The name of the queue to which the schedule publishes.
     pub queue: &'a str,
-    /// Stands for the name of the schedule. It has only ASCII letters, digits and dashes.
+    /// A hash of the name of the schedule, to store it under. It has only ASCII letters, digits and dashes.
     pub key: &'a str,
-    /// A checksum of the schedule's times, from 0 to 999.
+    /// A checksum of the schedule's expression and time zone, from 0 to 999. Another value means that they have changed.
     pub checksum: u16,
     /// The time of this start.
     pub now: SystemTime,
@@ -58,7 +58,7 @@ pub struct RegisterSchedule<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Registration {
-    /// The time of the first start with these times, in any process. Only later ticks count as missed.
+    /// The time of the first start with this checksum, in any process. Only later ticks count as missed.
     pub since: SystemTime,
     /// The only deduplication window that the queue accepts. Default: `None`, so that it accepts any.
     pub fixed_window: Option<Duration>,

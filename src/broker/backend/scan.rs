@@ -1,4 +1,4 @@
-//! Takes the messages that a backend reads without removing them from their queue.
+//! The visitor to which a backend passes the messages of a scan, which reads a queue without removing them.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -12,11 +12,11 @@ const LARGEST_PAGE: usize = 500;
 
 type Visit<'a> = dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send + 'a;
 
-/// The purpose of a scan, for a broker such as NATS, which can add messages that were delivered and not acked to the ready
-/// ones.
+/// The purpose of a scan. It matters only on a broker such as NATS, which can add messages that were delivered and not acked
+/// to the ready ones. Other backends ignore it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Reach {
-    /// Only the part itself.
+    /// Only the messages of the [wanted part](Visitor::part).
     Exact,
     /// All that [`Broker::browse`](crate::Broker::browse) shows.
     Browsed,
@@ -25,19 +25,22 @@ pub enum Reach {
 }
 
 /// Takes the messages of a [scan](super::Backend::scan), and sets the size of its pages.
+///
+/// While [`wanted`](Self::wanted) is above 0, read a page of up to that many messages, and pass each to
+/// [`visit`](Self::visit), or to [`visit_at`](Self::visit_at) if the backend can change single messages.
 pub struct Visitor<'a> {
     visit: &'a mut Visit<'a>,
     part: Part,
     reach: Reach,
     left: usize,
     seen: usize,
-    /// The size of the recent large messages.
+    /// The largest recent size of a message. It decays with each smaller one.
     typical_bytes: usize,
     has_given_up: Option<&'a mut bool>,
 }
 
 impl<'a> Visitor<'a> {
-    /// The size at which a page should end.
+    /// The size in bytes at which a page should end.
     pub const PAGE_BYTES: usize = 8 << 20;
 
     pub(crate) fn new(part: Part, reach: Reach, limit: usize, visit: &'a mut Visit<'a>) -> Self {
@@ -101,7 +104,7 @@ impl<'a> Visitor<'a> {
             if (self.visit)(message.without_error_header(), key).is_break() { 0 } else { self.left - 1 };
     }
 
-    /// Returns the highest number of messages that may still be wanted.
+    /// Returns the highest number of messages that the whole rest of the scan may want, in all its pages.
     pub fn left(&self) -> usize {
         self.left
     }

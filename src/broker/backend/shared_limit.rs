@@ -1,4 +1,6 @@
-//! The rule by which a store hands out the slots of a limit. PostgreSQL and Redis run the same steps on the server.
+//! The rule by which a store grants the slots of a shared rate limit. A slot permits one call at a certain time.
+//!
+//! PostgreSQL (`reserve.sql`) and Redis (`reserve.lua`) run the same steps on the server, so change all three together.
 //!
 //! Slots are evenly spaced, and follow the last one that any process has reserved. A process reserves only for calls that
 //! wait, and only a moment ahead, so it owns no share that it could waste.
@@ -8,9 +10,14 @@
 //!
 //! All times are microseconds on the clock of the store.
 
-/// The state of a [shared limit](crate::broker::shared_limit::SharedLimit), which a backend stores under its name. A new limit has the default.
+/// The state of a [shared limit](crate::broker::SharedLimit), which a backend stores under its name. A new limit has
+/// the default.
 ///
 /// Times are microseconds since the Unix epoch, on the clock of the store.
+///
+/// The limit grants evenly spaced *slots*, each for one call. The backend need not interpret the fields: it loads them,
+/// calls [`Reservation::apply`] or [`Pause::apply`], and stores them again, in one atomic step. This type has nothing to do
+/// with cron schedules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Schedule {
     /// The time of the last call that was granted.
@@ -36,11 +43,14 @@ impl Schedule {
     }
 }
 
-/// A request for calls of a shared limit. The argument of [`Backend::reserve`](crate::broker::backend::Backend::reserve).
+/// A request for calls of a shared limit. The argument of [`Backend::reserve`](super::Backend::reserve).
+///
+/// It is opaque: call [`apply`](Self::apply), and return the [`Grant`].
 #[derive(Debug, Clone, Copy)]
 pub struct Reservation {
-    /// 0 only prepares the store, checks the permissions, and takes the refund.
+    /// The number of calls that are wanted. 0 only prepares the store, checks the permissions, and takes the refund.
     pub(crate) calls: u32,
+    /// The distance between two slots.
     pub(crate) interval: i64,
     /// The number of calls that a burst adds to the evenly spaced ones.
     pub(crate) extra: u32,
@@ -55,7 +65,7 @@ pub(crate) struct Refund {
     pub(crate) end: i64,
 }
 
-/// The reply to a [`Reservation`].
+/// The reply to a [`Reservation`], which [`Reservation::apply`] creates.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
     pub(crate) now: i64,
@@ -115,7 +125,7 @@ fn at_most(wanted: u32, free: i64) -> u32 {
     u32::try_from(free.min(wanted.into())).unwrap_or(0)
 }
 
-/// A request about the pause of a shared limit. The argument of [`Backend::pause_limit`](crate::broker::backend::Backend::pause_limit).
+/// A request about the pause of a shared limit. The argument of [`Backend::pause_limit`](super::Backend::pause_limit).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Pause {

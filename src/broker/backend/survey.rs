@@ -1,10 +1,9 @@
-//! The one count of a queue that all tools use: its messages, its consumers and its counters.
+//! What a backend reports about one queue to the tools for operators: its messages, its consumers and its counters.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::count::Count;
-use super::report::Report;
 use crate::broker::QueueStats;
 use crate::error::Error;
 
@@ -18,11 +17,12 @@ pub struct Survey {
     pub stats: QueueStats,
     /// Which of those numbers are not exact.
     pub estimates: Estimates,
-    /// True if the messages in flight can be retries that wait.
+    /// True if `stats.in_flight` can include retries that wait for their delay, as on SQS. Default: false.
     pub hides_retries: bool,
     /// Whether the queue has consumers.
     pub presence: Presence,
-    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Tools::age_of_oldest) leaves out.
+    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Tools::age_of_oldest) leaves out, such as one
+    /// in flight. The overview shows the greater of the two.
     pub oldest_other: Option<Duration>,
     /// The time since the oldest message that has failed was published.
     pub oldest_retry: Option<Duration>,
@@ -30,11 +30,11 @@ pub struct Survey {
     pub totals: Option<Totals>,
     /// Whether the queue needs a consumer.
     pub purpose: Purpose,
-    /// The reason why the driver would refuse to delete the queue.
+    /// The error with which the backend would refuse to delete the queue, so that a tool can say so before it acts.
     pub no_deletion: Option<Error>,
     /// A fact that the counts do not show.
     pub remark: Option<Remark>,
-    /// `None` for a plain queue.
+    /// The state of the keys, or `None` unless the queue is keyed.
     pub keys: Option<KeyCounts>,
 }
 
@@ -73,21 +73,6 @@ impl Survey {
     pub(crate) fn known(&self) -> u64 {
         self.stats.ready + self.stats.delayed.unwrap_or(0) + self.stats.in_flight.unwrap_or(0)
     }
-
-    /// Adds the facts that only a management API has. Those of the connection are fresher, so they stay.
-    pub(crate) fn with_report(mut self, report: &Report) -> Self {
-        let waiting: u64 = report.wait_queues.iter().map(|queue| queue.messages).sum();
-        self.stats.delayed = report.stats.map(|stats| stats.delayed.unwrap_or(0) + waiting);
-        self.stats.in_flight = report.stats.and_then(|stats| stats.in_flight);
-        self.estimates = Estimates { ready: self.estimates.ready, ..Estimates::ALL };
-        // A consumer that changes its prefetch has no subscription for a moment, and one that drains has none at all.
-        if self.presence == Presence::Absent
-            && (report.has_consumers == Some(true) || self.stats.in_flight > Some(0))
-        {
-            self.presence = Presence::Unknown;
-        }
-        Self { totals: report.totals, purpose: report.purpose, ..self }
-    }
 }
 
 /// Marks the numbers of a [`QueueStats`] that are estimates, or that lag.
@@ -106,22 +91,26 @@ impl Estimates {
     pub const ALL: Self = Self { ready: true, delayed: true, in_flight: true };
 }
 
-/// The counters of a queue. Only their differences have a meaning, and one that falls has started again.
+/// The cumulative counters of a queue. The tools use only the differences between two surveys, and take a counter that falls
+/// for one that was reset.
+///
+/// Start with [`new`](Self::new), and set the fields that the broker knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Totals {
     /// Deliveries that have ended with an ack, a dead letter or a retry.
     pub settled: u64,
     /// The retries among the settlements.
     pub retries: Retries,
-    /// The dead letters among the settlements. Unlike the length of their queue, it also grows at a limit.
+    /// The dead letters among the settlements. Unlike the length of the dead-letter queue, it still grows when that is full.
     pub dead_lettered: Option<u64>,
-    /// Changes whenever a consumer fetches or settles. Without a change, a message that has left was trimmed or deleted.
+    /// A number that changes whenever a consumer fetches or settles, such as an offset. If a message leaves the queue
+    /// without such a change, it was trimmed or deleted.
     pub position: Option<u64>,
-    /// True if the consumers count, so that those of earlier releases are missing.
+    /// True if the consumers keep these counters, and not the broker. They then miss the work of earlier releases.
     pub is_partial: bool,
     /// Grows with each new message. It can also count other things, so it is only an upper bound.
     pub published: Option<u64>,
-    /// A time within which nothing was acked.
+    /// A time up to now in which nothing was acked, such as the time since the last ack.
     pub quiet_for: Option<Duration>,
     pub(crate) reported: Option<ReportedFlow>,
 }
@@ -156,13 +145,13 @@ impl Totals {
 /// The broker's knowledge about the settlements that were retries or postponements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retries {
-    /// Their number.
+    /// The cumulative number of retries.
     Counted(u64),
-    /// The counter also includes the messages that were published with a delay.
+    /// Like `Counted`, but the number also includes the messages that were published with a delay.
     OrDelays(u64),
     /// Only the time since the last failure is known, and [`Totals::settled`] leaves out the retries.
     Last(Option<Duration>),
-    /// They are the settlements after which the queue still has the message.
+    /// The broker does not count them. The tools infer them from settlements after which the queue still has the message.
     Uncounted,
 }
 
@@ -186,7 +175,7 @@ pub enum Remark {
     Paused,
     /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
     NewGroup(Vec<String>),
-    /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
+    /// The consumer group has no committed offset, and begins at the end. So its backlog stays 0 until a consumer has run.
     NoStart,
     /// Any other fact, as a sentence with its cause and its fix.
     Other(String),
@@ -222,7 +211,8 @@ pub enum Presence {
     Present,
     /// The queue has no consumer.
     Absent,
-    /// No consumer is at work. An idle one leaves no trace, so only a message that keeps waiting shows that there is none.
+    /// No consumer has a message in flight, and the broker cannot see idle ones. So only a message that keeps waiting shows
+    /// that there is none.
     Silent,
     /// The broker cannot tell.
     Unknown,

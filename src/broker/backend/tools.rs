@@ -77,8 +77,8 @@ pub trait Tools: Send + Sync {
         fail(unsupported("change messages"))
     }
 
-    /// Leases, releases or deletes one dead letter, for [`LiveFacts::has_dead_letters_in_place`]. Returns false if
-    /// [`Hold::Take`] has not got it. Default: `Unsupported`.
+    /// Leases, releases or deletes one dead letter, if the backend declares [`LiveFacts::has_dead_letters_in_place`].
+    /// Returns false if [`Hold::Take`] finds it gone or leased. Default: `Unsupported`.
     fn hold<'a>(&'a self, view: View<'a>, step: Hold, key: &'a StorageKey) -> BoxFuture<'a, Result<bool>> {
         let _ = (view, step, key);
         fail(unsupported("redrive"))
@@ -121,7 +121,7 @@ pub enum StorageKey {
     Number(i64),
     /// The name under which the broker stores the message.
     Text(Box<[u8]>),
-    /// The message cannot be changed, for this reason.
+    /// The message cannot be changed. The tools show this reason to the operator.
     Fixed(&'static str),
     /// A consumer has the message, since this time if the broker records it.
     InFlight(Option<SystemTime>),
@@ -150,14 +150,15 @@ impl From<String> for StorageKey {
 pub enum Change {
     /// Deletes the message.
     Delete,
-    /// Ends the delay.
+    /// Ends the delay, so that the message is ready.
     RunNow,
 }
 
-/// A step of the lease on a dead letter that is redriven in its place.
+/// A step of [`Tools::hold`]. A redrive leases a dead letter in its queue, publishes a copy, and then deletes it. The lease
+/// keeps a second redrive from copying it, too.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Hold {
-    /// Takes it for [`Hold::MILLIS`], unless it is gone or taken.
+    /// Leases the dead letter for [`Hold::MILLIS`], unless it is gone or leased.
     Take,
     /// Ends the lease, and leaves the dead letter in its queue.
     Release,
@@ -175,17 +176,17 @@ impl Hold {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct LiveFacts {
-    /// The reason why waiting messages cannot be listed.
+    /// The reason why waiting messages cannot be listed, for the operator. `None` if they can.
     pub no_listing: Option<&'static str>,
-    /// The reason why no single message can be changed.
+    /// The reason why no single message can be [changed](Tools::change), for the operator. `None` if it can.
     pub no_changes: Option<&'static str>,
     /// How a queue is emptied.
     pub emptying: Emptying,
     /// A side effect of deleting a message, which the tools show before they ask for a confirmation.
     pub removal_caveat: Option<&'static str>,
-    /// The same for deleting a queue.
+    /// A side effect of deleting a queue, which the tools show in the same way.
     pub deletion_caveat: Option<&'static str>,
-    /// True if single dead letters are [held](Hold) and deleted by their keys. Otherwise, a source takes them.
+    /// True if the backend implements [`Tools::hold`]. Otherwise, the tools open a source to take dead letters.
     pub has_dead_letters_in_place: bool,
     /// True if the broker can dead-letter a message through an exchange. That can lead to any queue, and change the routing key.
     pub has_dead_letter_exchanges: bool,
@@ -195,7 +196,7 @@ pub struct LiveFacts {
     pub has_partial_stats: bool,
     /// True if a new message can overtake older ones in any queue, even among dead letters.
     pub sorts_by_priority: bool,
-    /// False if the broker has no [totals](super::Totals).
+    /// False if the tools must ignore [`Survey::totals`], because the broker has no such counters.
     pub has_totals: bool,
     /// Where retries wait.
     pub retries: RetryPlace,
@@ -206,7 +207,7 @@ pub struct LiveFacts {
 pub enum RetryPlace {
     /// Among the delayed messages of its queue.
     Delayed,
-    /// The same, and no other message can be delayed.
+    /// Among the delayed messages, which are all retries, because a publish cannot have a delay.
     OnlyDelayed,
     /// Among the messages in flight.
     InFlight,
@@ -226,7 +227,7 @@ pub enum Emptying {
         /// What the command can delete beyond the messages that were counted.
         caveat: &'static str,
     },
-    /// They cannot, for this reason.
+    /// The tools cannot empty a queue, and show this reason.
     Never(&'static str),
 }
 

@@ -1,5 +1,9 @@
-//! Holds the slots that the store of one limit has granted, on the local clock. Does no I/O, and takes the time as an
-//! argument.
+//! Keeps the slots that shared limits have granted to this process, and decides when to ask their stores for more. Does no
+//! I/O, and takes the time as an argument.
+//!
+//! A slot permits one call at a certain time, and expires soon after it. Unused slots are refunded with the next request.
+//! [`Slots`] has those of one limit, and [`Permits`] combines all limits of a consumer. The owner sends each
+//! [`Reservation`] to the store, and passes the [`Reply`] to `add`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,6 +21,12 @@ const LIFETIME: Duration = Duration::from_millis(450);
 
 /// The longest refund, in microseconds. It keeps the arithmetic of all stores exact.
 const LONGEST_REFUND: i64 = 1 << 50;
+
+/// The time before the next free slot at which a process asks again. It varies, so that the nearest one does not always win.
+const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);
+
+/// The longest time between two requests while calls wait. A pause can be ended meanwhile, or the next slot be lost.
+pub(super) const RECHECK: Duration = Duration::from_secs(10);
 
 /// The reply of a store, with the local times.
 pub(crate) struct Reply {
@@ -70,12 +80,102 @@ pub(super) struct Slots {
     /// The slots of the latest starts, which may turn out not to call the handler.
     used: VecDeque<Slot>,
     expired: Option<Expired>,
+    /// `None` if the last request for calls has got them all.
     refusal: Option<Refusal>,
-    pub(super) outlook: Forecast,
+    pub(super) forecast: Forecast,
 }
 
-/// Answers questions.
 impl Slots {
+    pub(super) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
+        Self {
+            limit,
+            spacing,
+            unused: VecDeque::new(),
+            used: VecDeque::new(),
+            expired: None,
+            refusal: None,
+            forecast: Forecast::Unknown,
+        }
+    }
+
+    /// Returns a request that also hands back the expired slots. If it fails, they are lost, because the store may have
+    /// taken them.
+    pub(super) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
+        self.remove_expired(now);
+        let interval = self.spacing.interval_micros();
+        let calls = u32::try_from(calls).unwrap_or(u32::MAX);
+        let refund = self.expired.take().map(|expired| {
+            let length = expired.count.saturating_mul(interval).min(LONGEST_REFUND);
+            Refund { length, end: expired.earliest.saturating_add(length) }
+        });
+        Reservation { calls, interval, extra: self.spacing.extra, refund: refund.unwrap_or_default() }
+    }
+
+    /// Adds the slots of a reply: first those of a burst, which are due at once, and then the evenly spaced ones.
+    pub(super) fn add(&mut self, reply: &Reply) {
+        let Grant { now, first, at_once, .. } = reply.grant;
+        for number in 0..i64::from(reply.calls()) {
+            let store_time = match number - i64::from(at_once) {
+                ..0 => now,
+                spaced => now.max(first + spaced * reply.request.interval),
+            };
+            let start = reply.local(store_time);
+            self.unused.push_back(Slot {
+                // A better estimate of the store's clock can move a grant ahead of the last one.
+                start: self.unused.back().map_or(start, |last| start.max(last.start)),
+                granted_at: reply.granted_at,
+                store_time,
+            });
+        }
+        self.forecast = self.forecast.after(reply);
+        if reply.request.calls > 0 {
+            self.refusal = Refusal::of(reply, self.refusal.take());
+        }
+    }
+
+    /// Removes the next slot that has not expired. It may begin later.
+    pub(super) fn take(&mut self, now: Instant) -> Option<Slot> {
+        self.remove_expired(now);
+        self.unused.pop_front()
+    }
+
+    /// Keeps an expired slot for the refund of the next request.
+    pub(super) fn mark_for_refund(&mut self, slot: Slot) {
+        let expired = self.expired.get_or_insert(Expired { count: 0, earliest: slot.store_time });
+        expired.count += 1;
+        expired.earliest = slot.store_time.min(expired.earliest);
+    }
+
+    /// Gives up all unused slots. Returns the request that hands them back, if there are any.
+    pub(super) fn hand_back(&mut self, now: Instant) -> Option<Reservation> {
+        while let Some(slot) = self.unused.pop_front() {
+            self.mark_for_refund(slot);
+        }
+        self.expired.is_some().then(|| self.request(0, now))
+    }
+
+    /// Uses a slot that is due.
+    pub(super) fn start(&mut self, now: Instant) {
+        let forgotten = self.used.partition_point(|slot| self.expires_at(*slot) <= now);
+        self.used.drain(..forgotten);
+        let slot = self.take(now);
+        self.used.extend(slot);
+    }
+
+    /// Takes back a start that has not called the handler.
+    pub(super) fn undo_start(&mut self) {
+        if let Some(slot) = self.used.pop_back() {
+            self.unused.push_front(slot);
+        }
+    }
+
+    fn remove_expired(&mut self, now: Instant) {
+        for _ in 0..self.count_expired(now) {
+            let Some(slot) = self.unused.pop_front() else { return };
+            self.mark_for_refund(slot);
+        }
+    }
+
     fn expires_at(&self, slot: Slot) -> Instant {
         slot.expires_at(self.spacing.tolerance)
     }
@@ -111,13 +211,13 @@ impl Slots {
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let start = self.unused.get(self.count_begun(now)).map(|slot| slot.start);
         let expiry = self.unused.get(self.count_expired(now)).map(|slot| self.expires_at(*slot));
-        let check = self.outlook.closure().map(|closure| closure.check_at).filter(|time| *time > now);
+        let check = self.forecast.closed().map(|closed| closed.check_at).filter(|time| *time > now);
         earliest(earliest(start, expiry), earliest(self.ask_again_at(now), check))
     }
 
     pub(super) fn obstacle(&self, now: Instant) -> Option<LimitObstacle> {
-        match self.outlook.closure() {
-            Some(Closure { since, paused_until, .. }) if paused_until > now => {
+        match self.forecast.closed() {
+            Some(ClosedPeriod { since, paused_until, .. }) if paused_until > now => {
                 Some(LimitObstacle::Pause { limit: Arc::clone(&self.limit), left: paused_until - now, since })
             }
             _ => self.refusal.as_ref()?.obstacle(&self.limit),
@@ -125,125 +225,33 @@ impl Slots {
     }
 }
 
-/// Gets and uses slots.
-impl Slots {
-    pub(super) fn new(limit: Arc<str>, spacing: Spacing) -> Self {
-        Self {
-            limit,
-            spacing,
-            unused: VecDeque::new(),
-            used: VecDeque::new(),
-            expired: None,
-            refusal: None,
-            outlook: Forecast::Unknown,
-        }
-    }
-
-    /// Returns a request that also hands back the expired slots. If it fails, they are lost, because the store may have
-    /// taken them.
-    pub(super) fn request(&mut self, calls: usize, now: Instant) -> Reservation {
-        self.remove_expired(now);
-        let interval = self.spacing.interval_micros();
-        let calls = u32::try_from(calls).unwrap_or(u32::MAX);
-        let refund = self.expired.take().map(|expired| {
-            let length = expired.count.saturating_mul(interval).min(LONGEST_REFUND);
-            Refund { length, end: expired.earliest.saturating_add(length) }
-        });
-        Reservation { calls, interval, extra: self.spacing.extra, refund: refund.unwrap_or_default() }
-    }
-
-    pub(super) fn add(&mut self, reply: &Reply) {
-        let Grant { now, first, at_once, .. } = reply.grant;
-        for number in 0..i64::from(reply.calls()) {
-            let store_time = match number - i64::from(at_once) {
-                ..0 => now,
-                spaced => now.max(first + spaced * reply.request.interval),
-            };
-            let start = reply.local(store_time);
-            self.unused.push_back(Slot {
-                // A better estimate of the store's clock can move a grant ahead of the last one.
-                start: self.unused.back().map_or(start, |last| start.max(last.start)),
-                granted_at: reply.granted_at,
-                store_time,
-            });
-        }
-        self.outlook = self.outlook.after(reply);
-        if reply.request.calls > 0 {
-            self.refusal = Refusal::of(reply, self.refusal.take());
-        }
-    }
-
-    /// Removes the next slot that has not expired. It may begin later.
-    pub(super) fn take(&mut self, now: Instant) -> Option<Slot> {
-        self.remove_expired(now);
-        self.unused.pop_front()
-    }
-
-    /// Keeps an expired slot for the refund of the next request.
-    pub(super) fn put_back(&mut self, slot: Slot) {
-        let expired = self.expired.get_or_insert(Expired { count: 0, earliest: slot.store_time });
-        expired.count += 1;
-        expired.earliest = slot.store_time.min(expired.earliest);
-    }
-
-    /// Gives up all unused slots. Returns the request that hands them back, if there are any.
-    pub(super) fn hand_back(&mut self, now: Instant) -> Option<Reservation> {
-        while let Some(slot) = self.unused.pop_front() {
-            self.put_back(slot);
-        }
-        self.expired.is_some().then(|| self.request(0, now))
-    }
-
-    /// Uses a slot that is due.
-    pub(super) fn start(&mut self, now: Instant) {
-        let forgotten = self.used.partition_point(|slot| self.expires_at(*slot) <= now);
-        self.used.drain(..forgotten);
-        let slot = self.take(now);
-        self.used.extend(slot);
-    }
-
-    /// Takes back a start that has not called the handler.
-    pub(super) fn undo_start(&mut self) {
-        if let Some(slot) = self.used.pop_back() {
-            self.unused.push_front(slot);
-        }
-    }
-
-    fn remove_expired(&mut self, now: Instant) {
-        for _ in 0..self.count_expired(now) {
-            let Some(slot) = self.unused.pop_front() else { return };
-            self.put_back(slot);
-        }
-    }
-}
-
-// JOINED: Decides whether a limit allows calls soon enough that messages are worth fetching for them.
-// JOINED:
-// JOINED: The broker counts a crash against each message that the process holds. So a message that waited here for hours could
-// JOINED: reach its delivery limit without a single call.
-
-/// What the last reply of a store says about the next calls. Only another reply changes it, because a pause can be extended.
+/// Whether a limit allows calls soon enough that messages are worth fetching for them, according to the store's last reply.
+/// Only another reply changes it, because a pause can be extended.
+///
+/// The broker counts a crash against each message that the process holds. So a message that waited here for hours could
+/// reach its delivery limit without a single call.
 #[derive(Clone, Copy)]
 pub(super) enum Forecast {
     /// The store has not replied yet.
     Unknown,
-    Closed(Closure),
+    Closed(ClosedPeriod),
     Open,
 }
 
 /// A pause or a used-up quota.
 #[derive(Clone, Copy)]
-pub(super) struct Closure {
+pub(super) struct ClosedPeriod {
     pub(super) since: Instant,
     pub(super) paused_until: Instant,
+    /// The time at which to ask the store again.
     pub(super) check_at: Instant,
 }
 
 impl Forecast {
-    /// Returns the outlook that follows from a reply.
+    /// Returns the forecast that follows from a reply.
     ///
-    /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message for
-    /// the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
+    /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message
+    /// for the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
     pub(super) fn after(self, reply: &Reply) -> Self {
         let now = reply.granted_at;
         let paused_until = reply.local(reply.grant.paused_until);
@@ -258,35 +266,27 @@ impl Forecast {
         if opens_at <= now {
             return Self::Open;
         }
-        let since = self.closure().map_or(now, |earlier| earlier.since);
-        Self::Closed(Closure { since, paused_until, check_at: opens_at.min(after(now, RECHECK)) })
+        let since = self.closed().map_or(now, |earlier| earlier.since);
+        Self::Closed(ClosedPeriod { since, paused_until, check_at: opens_at.min(after(now, RECHECK)) })
     }
 
     pub(super) fn is_open(self) -> bool {
         matches!(self, Self::Open)
     }
 
-    pub(super) fn closure(self) -> Option<Closure> {
-        if let Self::Closed(closure) = self { Some(closure) } else { None }
+    pub(super) fn closed(self) -> Option<ClosedPeriod> {
+        if let Self::Closed(closed) = self { Some(closed) } else { None }
     }
 
     /// Returns true if the store must be asked, even if no call waits.
     pub(super) fn needs_check(self, now: Instant) -> bool {
         match self {
             Self::Unknown => true,
-            Self::Closed(closure) => closure.check_at <= now,
+            Self::Closed(closed) => closed.check_at <= now,
             Self::Open => false,
         }
     }
 }
-
-// JOINED: Decides when to ask a store again that has granted too few slots, and tells why it has.
-
-/// The time before the next free slot at which a process asks again. It varies, so that the nearest one does not always win.
-const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);
-
-/// The longest time between two requests while calls wait. A pause can be ended meanwhile, or the next slot be lost.
-pub(super) const RECHECK: Duration = Duration::from_secs(10);
 
 /// The last of the replies in a row that have granted too few slots.
 pub(super) struct Refusal {
@@ -372,8 +372,6 @@ impl fmt::Display for LimitObstacle {
     }
 }
 
-// JOINED: Combines the slots of all limits of a consumer. Does no I/O, and takes the time as an argument.
-
 /// The slots of each limit, in the order in which a call waits for them. It needs one of each at the same moment.
 ///
 /// A limit is asked only for calls that the earlier ones allow, so a call that waits for a daily quota takes nothing from
@@ -397,7 +395,7 @@ impl Permits {
 
     /// Returns true until each store has shown that its limit allows calls soon.
     pub(crate) fn is_closed(&self) -> bool {
-        !self.limits.iter().all(|slots| slots.outlook.is_open())
+        !self.limits.iter().all(|slots| slots.forecast.is_open())
     }
 
     pub(crate) fn allows_start(&self, now: Instant) -> bool {
@@ -413,9 +411,11 @@ impl Permits {
     /// whether the limit is still closed.
     fn wanted(&self, limit: usize, calls: usize, now: Instant) -> Option<usize> {
         let (slots, missing) = (&self.limits[limit], self.missing(limit, calls, now));
-        (missing > 0 || slots.has_expired(now) || slots.outlook.needs_check(now)).then_some(missing)
+        (missing > 0 || slots.has_expired(now) || slots.forecast.needs_check(now)).then_some(missing)
     }
 
+    /// Returns the number of slots that the limit with this index lacks for the waiting calls, or 0 if it must not be asked
+    /// yet.
     fn missing(&self, limit: usize, calls: usize, now: Instant) -> usize {
         let (earlier, rest) = self.limits.split_at(limit);
         let Some((slots, later)) = rest.split_first() else { return 0 };
@@ -428,7 +428,7 @@ impl Permits {
         calls.min(allowed).saturating_sub(slots.held(now))
     }
 
-    /// Returns the next time at which an answer can change by itself.
+    /// Returns the next time at which the result of another method can change without a reply.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
         self.limits.iter().filter_map(|slots| slots.deadline(now)).min()
     }

@@ -1,11 +1,11 @@
-//! Derives the distance between slots from a rate.
+//! Derives the distance between the slots of a shared limit from its rate. A slot permits one call at a certain time.
 
 use std::time::Duration;
 
-/// The time for which a consumer holds slots in advance. It hides the distance to the store.
+/// The time for which a consumer holds slots in advance. It hides the round trip to the store.
 const RESERVE: Duration = Duration::from_millis(100);
 
-/// The time for which a call can wait for another limit, whose next free slot may be as far ahead as the horizon.
+/// The time for which a call can wait for another limit, whose next free slot may be `Reservation::HORIZON` ahead.
 const WAIT_FOR_OTHER: Duration = Duration::from_millis(300);
 
 /// The settings of a limit in one process.
@@ -27,6 +27,8 @@ impl Spacing {
     }
 
     /// Spreads the calls over a slightly longer time than the period, so that late ones cannot crowd the next period.
+    ///
+    /// The margin is 4 % of the period, at least `least`, and at most 1 s.
     fn with_margin(calls: u32, period: Duration, least: Duration) -> Self {
         let margin = (period / 25).clamp(least, Duration::from_secs(1));
         let micros = (period + margin).as_micros().div_ceil(calls.into()).max(1);

@@ -1,4 +1,7 @@
-//! Refuses a topology that no broker can declare, and describes a conflict with an existing object.
+//! Refuses a topology that no broker can declare, and describes a conflict with an existing object. Does no I/O.
+//!
+//! It also refuses misspelt arguments. RabbitMQ ignores a name that it does not know, so the setting would silently be
+//! missing. Any other unknown name is allowed, because plugins and other brokers have their own.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -9,7 +12,45 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 
 /// The length of a short string in AMQP 0-9-1.
-const LONGEST_TEXT: usize = 255;
+const MAX_SHORT_STRING: usize = 255;
+
+/// The arguments of the queue types of RabbitMQ 3.10 to 4.4.
+const QUEUE_ARGUMENTS: &[&str] = &[
+    "x-consumer-disconnected-timeout",
+    "x-consumer-timeout",
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-dead-letter-strategy",
+    "x-delayed-retry-max",
+    "x-delayed-retry-min",
+    "x-delayed-retry-type",
+    "x-delivery-limit",
+    "x-expires",
+    "x-initial-cluster-size",
+    "x-max-age",
+    "x-max-in-memory-bytes",
+    "x-max-in-memory-length",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-max-priority",
+    "x-member-placement-tag",
+    "x-message-ttl",
+    "x-overflow",
+    "x-queue-leader-locator",
+    "x-queue-master-locator",
+    "x-queue-mode",
+    "x-queue-type",
+    "x-queue-version",
+    "x-quorum-initial-group-size",
+    "x-single-active-consumer",
+    "x-stream-filter-size-bytes",
+    "x-stream-initial-offset",
+    "x-stream-max-segment-size-bytes",
+];
+
+/// LavinMQ documents `x-alternate-exchange`, so it is no misspelling, although RabbitMQ ignores it.
+const EXCHANGE_ARGUMENTS: &[&str] =
+    &["alternate-exchange", "x-alternate-exchange", "hash-header", "hash-property", "x-delayed-type"];
 
 impl Topology {
     pub(crate) fn check(&self) -> Result<()> {
@@ -130,89 +171,15 @@ fn check_argument(object: &dyn Display, name: &str, value: &HeaderValue) -> Resu
 }
 
 fn check_length(object: &dyn Display, part: &str, text: &str) -> Result<()> {
-    if text.len() <= LONGEST_TEXT {
+    if text.len() <= MAX_SHORT_STRING {
         return Ok(());
     }
-    Err(invalid(object, &format!("has {part} of {} bytes; use at most {LONGEST_TEXT}", text.len())))
+    Err(invalid(object, &format!("has {part} of {} bytes; use at most {MAX_SHORT_STRING}", text.len())))
 }
 
 fn invalid(object: &dyn Display, problem: &str) -> Error {
     Error::new(ErrorKind::Invalid, DECLARE).with_message(format!("{object} {problem}"))
 }
-
-/// A setting in which an existing exchange or queue differs from the topology.
-pub(crate) struct Conflict<'a> {
-    pub(crate) object: &'a dyn Display,
-    /// `type`, `durable`, `auto_delete`, `internal`, or the name of an argument.
-    pub(crate) setting: &'a str,
-    pub(crate) declared: Option<HeaderValue>,
-    pub(crate) existing: Option<HeaderValue>,
-}
-
-impl Conflict<'_> {
-    pub(crate) fn into_error(self) -> Error {
-        let text = format!(
-            "{} already exists with different settings: `{}` is {} on the broker, but {} in the topology; \
-             change the topology to match, or use another name",
-            self.object,
-            self.setting,
-            describe(self.existing.as_ref()),
-            describe(self.declared.as_ref()),
-        );
-        Error::new(ErrorKind::Refused, DECLARE).with_message(text).with_transient(false)
-    }
-}
-
-/// Quotes only strings, so that `"5"` and `5` differ.
-fn describe(value: Option<&HeaderValue>) -> String {
-    match value {
-        None => "not set".to_owned(),
-        Some(HeaderValue::Text(text)) => format!("{text:?}"),
-        Some(other) => other.to_text().map_or_else(|| "null".to_owned(), String::from),
-    }
-}
-
-// JOINED: Recognizes misspelt arguments. RabbitMQ ignores a name that it does not know, so the setting would silently be missing.
-// JOINED:
-// JOINED: Any other unknown name is allowed, because plugins and other brokers have their own.
-
-/// The arguments of the queue types of RabbitMQ 3.10 to 4.4.
-const QUEUE_ARGUMENTS: &[&str] = &[
-    "x-consumer-disconnected-timeout",
-    "x-consumer-timeout",
-    "x-dead-letter-exchange",
-    "x-dead-letter-routing-key",
-    "x-dead-letter-strategy",
-    "x-delayed-retry-max",
-    "x-delayed-retry-min",
-    "x-delayed-retry-type",
-    "x-delivery-limit",
-    "x-expires",
-    "x-initial-cluster-size",
-    "x-max-age",
-    "x-max-in-memory-bytes",
-    "x-max-in-memory-length",
-    "x-max-length",
-    "x-max-length-bytes",
-    "x-max-priority",
-    "x-member-placement-tag",
-    "x-message-ttl",
-    "x-overflow",
-    "x-queue-leader-locator",
-    "x-queue-master-locator",
-    "x-queue-mode",
-    "x-queue-type",
-    "x-queue-version",
-    "x-quorum-initial-group-size",
-    "x-single-active-consumer",
-    "x-stream-filter-size-bytes",
-    "x-stream-initial-offset",
-    "x-stream-max-segment-size-bytes",
-];
-
-/// LavinMQ documents `x-alternate-exchange`, so it is no misspelling, although RabbitMQ ignores it.
-const EXCHANGE_ARGUMENTS: &[&str] =
-    &["alternate-exchange", "x-alternate-exchange", "hash-header", "hash-property", "x-delayed-type"];
 
 /// Returns the queue argument of which `name` is a misspelling.
 pub(super) fn suggest_queue_argument(name: &str) -> Option<&'static str> {
@@ -256,6 +223,38 @@ fn is_within_one_typo(left: &[u8], right: &[u8]) -> bool {
         ([left @ .., a], [right @ .., b]) if a == b => is_within_one_typo(left, right),
         ([a, b], [c, d]) => a == d && b == c,
         _ => left.len() <= 1 && right.len() <= 1,
+    }
+}
+
+/// A setting in which an existing exchange or queue differs from the topology.
+pub(crate) struct Conflict<'a> {
+    pub(crate) object: &'a dyn Display,
+    /// `type`, `durable`, `auto_delete`, `internal`, or the name of an argument.
+    pub(crate) setting: &'a str,
+    pub(crate) declared: Option<HeaderValue>,
+    pub(crate) existing: Option<HeaderValue>,
+}
+
+impl Conflict<'_> {
+    pub(crate) fn into_error(self) -> Error {
+        let text = format!(
+            "{} already exists with different settings: `{}` is {} on the broker, but {} in the topology; \
+             change the topology to match, or use another name",
+            self.object,
+            self.setting,
+            describe(self.existing.as_ref()),
+            describe(self.declared.as_ref()),
+        );
+        Error::new(ErrorKind::Refused, DECLARE).with_message(text).with_transient(false)
+    }
+}
+
+/// Quotes only strings, so that `"5"` and `5` differ.
+fn describe(value: Option<&HeaderValue>) -> String {
+    match value {
+        None => "not set".to_owned(),
+        Some(HeaderValue::Text(text)) => format!("{text:?}"),
+        Some(other) => other.to_text().map_or_else(|| "null".to_owned(), String::from),
     }
 }
 

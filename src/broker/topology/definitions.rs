@@ -10,10 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::file::{Argument, table};
-use super::queue::QUEUE_TYPE;
+use super::queue::{DEAD_LETTER_EXCHANGE, QUEUE_TYPE};
 use super::{BindingSpec, Destination, ExchangeSpec, QueueSpec, Topology};
-use crate::broker::topology::Topology;
-use crate::broker::topology::standard::DEAD_LETTER_EXCHANGE;
 use crate::codec::queue::is_marker;
 use crate::error::text::Charset;
 use crate::error::{Error, ErrorKind, Result};
@@ -311,21 +309,20 @@ impl Arguments {
     }
 }
 
-// JOINED: Recognizes the wait queues and the markers of windlass in an export.
-// JOINED:
-// JOINED: They return on first use. An export cannot restore them, because it omits their internal exchanges.
-
-/// Removes those queues with their exchanges and bindings. Returns the number of their names.
+/// Removes the wait queues and the marker queues of windlass, with their exchanges and bindings. Returns the number of their
+/// names.
+///
+/// They return on first use. An export cannot restore them, because it omits their internal exchanges.
 fn remove_own_objects(topology: &mut Topology) -> usize {
     let Topology { exchanges, queues, bindings } = topology;
     let own_queues = queues.extract_if(.., |queue| {
-        is_marker(&queue.name) || is_on_a_way(&queue.name, &queue.arguments, DEAD_LETTER_EXCHANGE)
+        is_marker(&queue.name) || is_delay_object(&queue.name, &queue.arguments, DEAD_LETTER_EXCHANGE)
     });
     let mut names = BTreeSet::from_iter(own_queues.map(|queue| queue.name));
     // The exchange behind a wait queue has its name.
     let own_exchanges = exchanges.extract_if(.., |exchange| {
         names.contains(&exchange.name)
-            || is_on_a_way(&exchange.name, &exchange.arguments, "alternate-exchange")
+            || is_delay_object(&exchange.name, &exchange.arguments, "alternate-exchange")
     });
     names.extend(Vec::from_iter(own_exchanges.map(|exchange| exchange.name)));
     bindings
@@ -333,7 +330,8 @@ fn remove_own_objects(topology: &mut Topology) -> usize {
     names.len()
 }
 
-/// A program can have such a name, too, but only the objects of windlass name themselves as their next exchange.
-fn is_on_a_way(name: &str, arguments: &Headers, next_exchange: &str) -> bool {
+/// Returns true for a queue or an exchange with which windlass delays messages. A program can have such a name, too, but
+/// only those of windlass name themselves in the argument `next_exchange`.
+fn is_delay_object(name: &str, arguments: &Headers, next_exchange: &str) -> bool {
     name.contains(".wait.") && arguments.get(next_exchange).and_then(|value| value.as_str()) == Some(name)
 }

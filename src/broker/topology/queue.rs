@@ -1,13 +1,14 @@
-//! Describes a queue.
+//! Describes a RabbitMQ queue. `standard.rs` adds the defaults of a quorum queue.
 
 use std::fmt;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::standard::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
 use crate::message::{HeaderValue, Headers};
 
+pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
+pub(crate) const DEAD_LETTER_KEY: &str = "x-dead-letter-routing-key";
 pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 
 /// The settings of a queue. It is durable by default, unless it is exclusive.

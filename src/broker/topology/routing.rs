@@ -123,12 +123,11 @@ pub(crate) fn is_same_value(left: &HeaderValue, right: &HeaderValue) -> bool {
     }
 }
 
-// JOINED: Matches a routing key against the pattern of a topic binding.
-
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split('.').filter(|_| !text.is_empty())
 }
 
+/// Matches a routing key against the pattern of a topic binding: `*` is one word, and `#` any number.
 pub(crate) fn matches_pattern(pattern: &str, key: &str) -> bool {
     let key: Vec<_> = words(key).collect();
     // The numbers of words that the pattern can have matched so far, in ascending order.

@@ -7,12 +7,12 @@ use super::queue::QUEUE_TYPE;
 use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue};
 use crate::message::HeaderValue;
 
+pub(crate) use super::queue::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
+
 /// The delivery limit of the queues that windlass creates, which is out of reach. The default of RabbitMQ 4 is 20, and each
 /// lost connection counts.
 pub(crate) const DELIVERY_LIMIT: i64 = 1_000_000;
 
-pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
-pub(crate) const DEAD_LETTER_KEY: &str = "x-dead-letter-routing-key";
 pub(crate) const OVERFLOW: &str = "x-overflow";
 const LIMIT: &str = "x-delivery-limit";
 
@@ -76,9 +76,9 @@ impl QueueSpec {
         if queue.arguments.get(OVERFLOW).and_then(HeaderValue::as_str) != Some(overflow.1) {
             return queue; // it is meant to drop its oldest messages
         }
-        let has_own_way =
+        let has_own_removal =
             queue.has_any(&[DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, "x-message-ttl", "x-expires"]);
-        if !has_own_way && can_have_dead_letter_queue(&queue.name) {
+        if !has_own_removal && can_have_dead_letter_queue(&queue.name) {
             let dead_letters = dead_letter_queue(&queue.name);
             queue = queue.with_default(DEAD_LETTER_EXCHANGE, "").with_default(DEAD_LETTER_KEY, dead_letters);
         }

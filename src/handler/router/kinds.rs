@@ -1,4 +1,8 @@
-//! The places from which a router takes the kind. Each error says where the kind is missing.
+//! Reads the kind of a message. Each `of_*` function is the rule of one constructor of `Router`, which then chooses the
+//! route.
+//!
+//! Each error says where the kind is missing. The variant matters: `ignore_unknown` deletes a message only for a `Kind` or
+//! `Kinds`, or for a published kind that fills in for a `Placeholder` or `Missing`.
 
 use std::borrow::Cow;
 
@@ -20,8 +24,8 @@ const NO_KIND: &str = "the message has no kind; set one with `with_kind` when pu
 /// The largest number of kinds in a list. A longer one is data.
 const MAX_LISTED: usize = 1_000;
 
-/// The content of the place that a router reads.
-pub(super) enum Reading<'a> {
+/// What a router has found in the header, the field or the property that it reads.
+pub(super) enum KindLookup<'a> {
     /// A kind that a producer has set.
     Kind(Cow<'a, str>),
     /// Several of them, the most specific first.
@@ -34,7 +38,7 @@ pub(super) enum Reading<'a> {
     Unreadable(BoxError),
 }
 
-impl<'a> Reading<'a> {
+impl<'a> KindLookup<'a> {
     fn of(text: Cow<'a, str>) -> Self {
         let is_empty = text.is_empty();
         Self::unless(is_empty, text)
@@ -58,22 +62,22 @@ fn is_default_name(message: &Message, name: &str) -> bool {
 }
 
 #[inline]
-fn header<'a>(message: &'a Message, name: &str) -> Option<Reading<'a>> {
+fn header<'a>(message: &'a Message, name: &str) -> Option<KindLookup<'a>> {
     let text = match message.headers().get(name)? {
         // SNS delivers an attribute of the type `String.Array` as JSON.
         HeaderValue::Text(text) if text.starts_with('[') => {
             let listed = serde_json::from_str(text).and_then(|list| of_json(list, name));
-            return Some(listed.unwrap_or_else(|_| Reading::Kind(text.into())));
+            return Some(listed.unwrap_or_else(|_| KindLookup::Kind(text.into())));
         }
         HeaderValue::Text(kind) => kind.into(),
         HeaderValue::List(values) => {
             let kinds = Vec::from_iter(values.iter().filter_map(scalar).map(Cow::into_owned));
-            return (!kinds.is_empty()).then_some(Reading::Kinds(kinds));
+            return (!kinds.is_empty()).then_some(KindLookup::Kinds(kinds));
         }
         other => scalar(other)?,
     };
     let is_default = name == Message::JOB_NAME && is_default_name(message, &text);
-    (!text.is_empty()).then(|| Reading::unless(is_default, text))
+    (!text.is_empty()).then(|| KindLookup::unless(is_default, text))
 }
 
 fn scalar(value: &HeaderValue) -> Option<Cow<'_, str>> {
@@ -83,26 +87,26 @@ fn scalar(value: &HeaderValue) -> Option<Cow<'_, str>> {
     }
 }
 
-fn routing_key(message: &Message) -> Option<Reading<'_>> {
+fn routing_key(message: &Message) -> Option<KindLookup<'_>> {
     let key = &message.route()?.key;
-    (!key.is_empty()).then(|| Reading::unless(key.starts_with(OWN_SUBJECTS), key.into()))
+    (!key.is_empty()).then(|| KindLookup::unless(key.starts_with(OWN_SUBJECTS), key.into()))
 }
 
-pub(super) fn of_broker(message: &Message) -> Reading<'_> {
+pub(super) fn of_broker(message: &Message) -> KindLookup<'_> {
     if let Some(kind) = message.kind().filter(|kind| !kind.is_empty()) {
-        return Reading::Kind(kind.into());
+        return KindLookup::Kind(kind.into());
     }
     #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
     if let Some(crate::message::amqp::Properties { kind: Some(kind), .. }) = message.metadata()
         && !kind.is_empty()
     {
-        return Reading::Kind(kind.into());
+        return KindLookup::Kind(kind.into());
     }
     let kind = header(message, Message::JOB_NAME).or_else(|| header(message, "detail-type"));
-    kind.or_else(|| routing_key(message)).unwrap_or_else(|| Reading::Missing(NO_KIND.into()))
+    kind.or_else(|| routing_key(message)).unwrap_or_else(|| KindLookup::Missing(NO_KIND.into()))
 }
 
-pub(super) fn of_route(message: &Message) -> Reading<'_> {
+pub(super) fn of_route(message: &Message) -> KindLookup<'_> {
     if let Some(key) = routing_key(message) {
         return key;
     }
@@ -111,9 +115,9 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
     if let Some(crate::drivers::kafka::Record { topic, .. }) = message.metadata()
         && !topic.is_empty()
     {
-        return Reading::Kind(Cow::Borrowed(topic));
+        return KindLookup::Kind(Cow::Borrowed(topic));
     }
-    Reading::Missing(
+    KindLookup::Missing(
         "the message has no routing key to route by; publish it through an exchange, or set its kind with \
          `with_kind`"
             .into(),
@@ -121,12 +125,12 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
 }
 
 #[inline]
-pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Reading<'a> {
+pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> KindLookup<'a> {
     // Clients of NATS and gateways from HTTP change the case.
     let in_other_case =
         || header(message, message.headers().names().find(|other| other.eq_ignore_ascii_case(name))?);
     header(message, name).or_else(in_other_case).unwrap_or_else(|| {
-        Reading::Missing(
+        KindLookup::Missing(
             format!(
                 "the message has no header `{name}`, from which the router reads the message's kind; set the \
                  header when publishing, or add a `fallback`"
@@ -137,9 +141,9 @@ pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Reading<'a> {
 }
 
 /// Takes the result of the program's function, which may be a name that windlass has chosen.
-pub(super) fn of_function(message: &Message, found: Option<String>) -> Reading<'static> {
+pub(super) fn of_function(message: &Message, found: Option<String>) -> KindLookup<'static> {
     let Some(kind) = found else {
-        return Reading::Missing(
+        return KindLookup::Missing(
             "the function passed to `Router::by` returned no kind for this message; add a `fallback` to \
              handle such messages"
                 .into(),
@@ -148,18 +152,19 @@ pub(super) fn of_function(message: &Message, found: Option<String>) -> Reading<'
     let own_stream = message.route().and_then(|route| route.key.strip_prefix(OWN_SUBJECTS));
     let is_from_subject =
         own_stream.is_some_and(|stream| kind.split('.').all(|word| word == "windlass" || word == stream));
-    Reading::unless(kind.is_empty() || is_from_subject || is_default_name(message, &kind), kind.into())
+    KindLookup::unless(kind.is_empty() || is_from_subject || is_default_name(message, &kind), kind.into())
 }
 
-pub(super) fn of_cloud_event(message: &Message) -> Reading<'_> {
-    cloud_events::kind(message).map_or_else(|error| Reading::of_other_format(message, error), Reading::of)
+pub(super) fn of_cloud_event(message: &Message) -> KindLookup<'_> {
+    cloud_events::kind(message)
+        .map_or_else(|error| KindLookup::of_other_format(message, error), KindLookup::of)
 }
 
-pub(super) fn of_field(message: &Message, path: &str) -> Reading<'static> {
-    read_field(message, path).unwrap_or_else(|error| Reading::of_other_format(message, error))
+pub(super) fn of_field(message: &Message, path: &str) -> KindLookup<'static> {
+    read_field(message, path).unwrap_or_else(|error| KindLookup::of_other_format(message, error))
 }
 
-fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxError> {
+fn read_field(message: &Message, path: &str) -> Result<KindLookup<'static>, BoxError> {
     if message.is_tombstone() {
         return Err(format!(
             "the record is a tombstone, so it has no field `{path}`; add a `fallback` to handle tombstones"
@@ -168,7 +173,7 @@ fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxErro
     }
     let json = json_of(message)?;
     let Some(value) = find(&json, path)? else {
-        return Ok(Reading::Missing(
+        return Ok(KindLookup::Missing(
             format!(
                 "the body has no field `{path}`, from which the router reads the message's kind; set the \
                  field when publishing, or add a `fallback`"
@@ -179,9 +184,9 @@ fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxErro
     Ok(of_json(value, path)?)
 }
 
-fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>> {
+fn of_json(value: &RawValue, place: &str) -> serde_json::Result<KindLookup<'static>> {
     if is_scalar(value) {
-        return Ok(Reading::of(text(value)?.into()));
+        return Ok(KindLookup::of(text(value)?.into()));
     }
     // A route can also name the whole JSON text, as for a NestJS pattern that is an object.
     let whole = value.get().to_owned();
@@ -191,10 +196,10 @@ fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>
             "the router cannot read the message's kind from `{place}`, which holds a JSON object or array; \
              route by a field or header that holds a string, or add a `fallback`"
         );
-        return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
+        return Ok(KindLookup::Placeholder { text: whole.into(), reason: reason.into() });
     }
     kinds.push(whole);
-    Ok(Reading::Kinds(kinds))
+    Ok(KindLookup::Kinds(kinds))
 }
 
 fn is_scalar(value: &RawValue) -> bool {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::Router;
-use super::kinds::Reading;
+use super::kinds::KindLookup;
 use crate::codec::{ConfluentAvro, SchemaId};
 use crate::error::BoxError;
 use crate::handler::{DecodeAsync, Decoder};
@@ -27,18 +27,18 @@ impl<O> Router<(), O> {
     pub fn by_record_name(codec: &ConfluentAvro) -> Self {
         let lookup = Decoder::Waiting(Arc::new(SchemaLookup(codec.clone())), None);
         let codec = codec.clone();
-        Self { lookup: Some(lookup), ..Self::finding(move |message| read(&codec, message)) }
+        Self { lookup: Some(lookup), ..Self::with_rule(move |message| read(&codec, message)) }
     }
 }
 
-fn read(codec: &ConfluentAvro, message: &Message) -> Reading<'static> {
+fn read(codec: &ConfluentAvro, message: &Message) -> KindLookup<'static> {
     const NO_NAME: &str = "the message is a tombstone or is not an Avro record, so it has no record name to \
         route by; add a `fallback` to handle such messages";
     match codec.known_record_name(message) {
-        Ok(Some(name)) => Reading::Kind(name.into()),
-        Ok(None) => Reading::Missing(NO_NAME.into()),
-        Err(error) if SchemaId::of(message).is_some() => Reading::Unreadable(error),
-        Err(error) => Reading::of_other_format(message, error),
+        Ok(Some(name)) => KindLookup::Kind(name.into()),
+        Ok(None) => KindLookup::Missing(NO_NAME.into()),
+        Err(error) if SchemaId::of(message).is_some() => KindLookup::Unreadable(error),
+        Err(error) => KindLookup::of_other_format(message, error),
     }
 }
 

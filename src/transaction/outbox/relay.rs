@@ -22,7 +22,7 @@ const LOG: &str = "windlass::outbox";
 const MAX_CONCURRENT: usize = 512;
 
 /// The shortest time between two warnings.
-const WARNING_PAUSE: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Creates a consumer that publishes each message of an outbox to its destination on `broker`.
 ///
@@ -56,7 +56,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
     let relay =
-        Relay { outbox: Arc::downgrade(&outbox), broker, failures: WarningLimit::spaced(WARNING_PAUSE) };
+        Relay { outbox: Arc::downgrade(&outbox), broker, failures: WarningLimit::spaced(WARNING_INTERVAL) };
     QueueConsumer::with_codec(outbox, Raw, relay)
         .max_concurrent(MAX_CONCURRENT)
         .ordered_by_key()
@@ -96,7 +96,7 @@ impl Handler<Bytes> for Relay {
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
         let message = super::amqp::restore(message);
         let Err(error) = destination.publish(&self.broker, message).await else { return Ok(()) };
-        if destination.refuses_for_good(&error) {
+        if destination.refuses_permanently(&error) {
             return Err(HandlerError::terminal(error));
         }
         // The consumer warns only if a message keeps failing.
