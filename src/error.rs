@@ -1,22 +1,18 @@
 //! The error of sources and brokers.
 
 mod escaped;
-mod fix;
 mod panic;
 #[doc(hidden)]
 pub mod text;
 pub(crate) mod warnings;
 
 use std::error::Error as StdError;
-use std::fmt;
-use std::io;
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 pub(crate) use escaped::{Escaped, OneLine};
-#[doc(hidden)]
-pub use fix::Fix;
 pub(crate) use panic::{Caught, catch, catch_async, catch_started, panic_text};
 
 /// A result whose error type defaults to [`Error`].
@@ -140,18 +136,22 @@ impl fmt::Display for ErrorKind {
 #[derive(Clone)]
 pub struct Error(Box<Repr>);
 
+/// The fields of an [`Error`]. They are boxed to keep each `Result` small.
 #[derive(Clone)]
 struct Repr {
     kind: ErrorKind,
     transient: bool,
+    /// See [`Error::for_missing_permission`].
     lacks_permission: bool,
+    /// See [`Error::is_unreachable`].
     is_unreachable: bool,
     #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
     needs_repair: bool,
+    /// The delay by which a message is postponed, if the service behind its codec is down.
     outage_delay: Option<Duration>,
     operation: &'static str,
     message: Option<String>,
-    /// The fix with which `message` ends, and the place at which its words start.
+    /// The fix with which `message` ends, and the byte offset at which its text starts.
     fix: Option<(Fix, usize)>,
     context: Vec<(&'static str, String)>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -318,10 +318,7 @@ impl Error {
     pub fn operation(&self) -> &'static str {
         self.0.operation
     }
-}
 
-/// The parts of the text.
-impl Error {
     /// Writes what [`Chain`] prints after the operation and the kind.
     pub(crate) fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_explanation(f)?;
@@ -387,6 +384,58 @@ fn write_causes(error: &dyn StdError, f: &mut fmt::Formatter<'_>) -> fmt::Result
         }
     }
     Ok(())
+}
+
+/// The advice at the end of an error, where a program and a user of the CLI must do different things. Public only for the
+/// CLI, which has its own words for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+#[allow(missing_docs)] // `in_code` has the words
+pub enum Fix {
+    CreateQueue,
+    CreateOrDeclareQueue,
+    CreateSqliteFile,
+    NameQueues,
+    NameConsumer,
+    NameDeadLetterQueue,
+    FindDeadLetterQueue,
+    LookUpVariables,
+    CheckAdminLogin,
+    CheckAdminCertificates,
+    SetServicePassword,
+    CheckRegistryLogin,
+    CheckRegistryCertificates,
+}
+
+impl Fix {
+    /// Returns the advice for a program.
+    fn in_code(self) -> &'static str {
+        match self {
+            Self::CreateQueue => "create it with `create_queue`",
+            Self::CreateOrDeclareQueue => "create it with `create_queue`, or `declare` its topology",
+            Self::CreateSqliteFile => {
+                "check the path, or create the file with `create_queue` (without a `mode` parameter in the URL)"
+            }
+            Self::NameQueues => {
+                "pass the queue names explicitly; on RabbitMQ, you can set `Connector::management_api` instead"
+            }
+            Self::NameConsumer => {
+                "set the `group` option to the name of a durable consumer, or create one with `nats consumer add`"
+            }
+            Self::NameDeadLetterQueue => "name that one with `dead_letter_queue`",
+            Self::FindDeadLetterQueue => {
+                "name that one with `dead_letter_queue`, or let `Connector::management_api` find it"
+            }
+            Self::LookUpVariables => "for the valid names, see the API docs of `Settings`",
+            Self::CheckAdminLogin => "check the management API credentials in `Admin::new`",
+            Self::CheckAdminCertificates => "check `Admin::ca` and `Admin::client_certificate`",
+            Self::SetServicePassword => "to create it, set a password with `Deployment::password`",
+            Self::CheckRegistryLogin => "check `basic_auth` or `bearer_token`, and each `header`",
+            Self::CheckRegistryCertificates => {
+                "check the host in the URL, `SchemaRegistry::ca` and `client_certificate`"
+            }
+        }
+    }
 }
 
 #[cfg(test)]

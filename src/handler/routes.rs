@@ -7,13 +7,14 @@ use std::fmt;
 use std::num::NonZeroUsize;
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::time::Duration;
 
 #[cfg(feature = "json")]
 use rustc_hash::FxHashMap;
 
 use super::concurrency::Concurrency;
 use super::guard::caught;
-use super::route_policy::RoutePolicy;
+use super::retry_policy::RetryPolicy;
 use crate::error::text::cut;
 use crate::message::Message;
 
@@ -36,6 +37,8 @@ pub(crate) trait FindRoute: Send + Sync {
 }
 
 /// The kinds of a router. Each has a route with a number from 1. All other messages have the route [`Self::OTHER`].
+///
+/// `handlers` and `limits` are indexed by that number, and `kinds` by the number minus 1. Only `add` may lengthen them.
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Routes {
@@ -147,5 +150,24 @@ pub(crate) fn cut_kind(kind: &str) -> &str {
 impl fmt::Debug for Routes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(&self.kinds).finish()
+    }
+}
+
+/// The settings with which one route replaces those of its consumer. `None` leaves a setting to the consumer.
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "json"), allow(unreachable_pub))]
+pub struct RoutePolicy {
+    pub(crate) retries: Option<RetryPolicy>,
+    pub(crate) timeout: Option<Duration>,
+}
+
+#[cfg(feature = "json")]
+impl RoutePolicy {
+    /// Fills in what this route leaves open from the route that leads to its router.
+    pub(crate) fn within(&self, outer: &Self) -> Self {
+        Self {
+            retries: self.retries.clone().or_else(|| outer.retries.clone()),
+            timeout: self.timeout.or(outer.timeout),
+        }
     }
 }

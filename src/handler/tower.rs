@@ -1,3 +1,5 @@
+//! Adapts a `tower::Service` to a handler, and maps the errors of tower's layers to those of a handler.
+
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,7 +9,7 @@ use tower::buffer::error::{Closed, ServiceError};
 use tower::load_shed::error::Overloaded;
 use tower::timeout::error::Elapsed;
 
-use super::failure::{boxed, chain};
+use super::error::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
 use crate::error::warnings::{WarningLimit, limited_error};
 use crate::error::{BoxError, Chain, Escaped};
