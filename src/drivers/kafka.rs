@@ -14,7 +14,6 @@ mod admin;
 mod backend;
 mod browse;
 mod cached;
-mod capacity;
 mod checkpoint;
 mod checks;
 mod clients;
@@ -26,13 +25,8 @@ mod driver;
 mod errors;
 mod feed;
 mod fetcher;
-mod findings;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod input;
-mod inputs;
-mod inspector;
-mod keyed;
 mod lifecycle;
 mod login;
 mod member;
@@ -40,25 +34,18 @@ mod message;
 mod names;
 mod native;
 mod options;
-mod other_groups;
 mod packed;
 mod patterns;
 mod publisher;
-mod reading;
-mod record;
-mod replicas;
-mod retries;
-mod selection;
+mod consumers;
 mod signals;
-mod stalls;
 mod threads;
 mod timestamps;
-mod watcher;
 
 pub(crate) use backend::connect;
-pub use record::{KEY, Record, TOMBSTONE, record_key};
+pub use message::{KEY, Record, TOMBSTONE, record_key};
 #[cfg(feature = "json")]
-pub(crate) use record::{export, import};
+pub(crate) use message::{export, import};
 
 /// The target of all logs of this driver.
 const LOG: &str = "windlass::kafka";

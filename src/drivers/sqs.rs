@@ -13,9 +13,6 @@ mod backend;
 mod browse;
 mod checks;
 mod connection;
-mod copy;
-mod creation;
-mod deduplication;
 mod deliveries;
 mod driver;
 mod envelope;
@@ -23,22 +20,17 @@ mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod http;
-mod long_poll;
 mod message;
 mod names;
 mod options;
-mod order;
+mod fifo_dead_letters;
 mod origins;
-mod properties;
 mod publisher;
-mod purge;
 mod queue;
-mod receiver;
-mod sender;
 mod targets;
 
 pub use self::options::Sqs;
 pub(crate) use self::options::connect;
-pub use self::properties::Properties;
+pub use self::message::Properties;
 #[cfg(feature = "json")]
-pub(crate) use self::properties::{export, import};
+pub(crate) use self::message::{export, import};

@@ -9,16 +9,17 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use tokio_util::sync::CancellationToken;
 
 use super::LOG;
-use super::capacity::Capacity;
 use super::connection::{Cluster, Context};
-use super::copies::CLASSES;
+use super::copies::{CLASSES, LONGEST_DELAY};
 use super::errors::Request;
-use super::names::Role;
+use super::names::{Role, Topic};
 use super::options::{REQUEST_LIMIT, Sasl};
-use super::replicas::{MIN_IN_SYNC, Replication};
 use super::threads::{TICK, Thread, end_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
+use super::clients::Clients;
+
+
 
 pub(super) const MAX_BYTES: &str = "max.message.bytes";
 
@@ -216,4 +217,218 @@ fn limits() -> AdminOptions {
 fn outcome(results: KafkaResult<Vec<TopicResult>>) -> KafkaResult<()> {
     let failed = results?.into_iter().find_map(Result::err);
     failed.map_or(Ok(()), |(_, code)| Err(KafkaError::AdminOp(code)))
+}
+
+// JOINED: Chooses the size limit and the retention of a new retry or dead-letter topic. Does no I/O.
+// JOINED:
+// JOINED: A cluster's policy can cap both. No request reveals the caps, so the only way to find them is to try.
+
+/// The preferred size limit, unless the main topic needs more.
+const ROOM: i64 = 8 << 20;
+
+const WEEK_MS: i64 = LONGEST_DELAY.as_millis() as i64;
+const MONTH_MS: i64 = 30 * 86_400_000;
+const UNLIMITED: i64 = -1;
+
+const RETENTION_MS: &str = "retention.ms";
+const RETENTION_BYTES: &str = "retention.bytes";
+
+const NO_ROOM: &str = "records near the size limit cannot be dead-lettered or stored for a retry, because \
+     windlass's headers would take them over the cluster's size limit; lower the main topic's \
+     `max.message.bytes` by 20%";
+const SHORT_RETENTION: &str = "Kafka may delete pending retries, because the cluster does not allow a \
+     `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below the \
+     topic's actual retention";
+const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
+    cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
+    outage";
+
+/// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Capacity {
+    max_bytes: Option<i64>,
+    retention_ms: Option<i64>,
+    retention_bytes: Option<i64>,
+}
+
+impl Capacity {
+    /// Returns the limits to try, from the safest down to those of the topic with the settings `main`.
+    ///
+    /// The retention is given up last, because only a short retention can lose a message.
+    pub(super) fn candidates(role: Role, main: &Settings) -> Vec<Self> {
+        let retentions = match role {
+            Role::Main => return vec![Self { max_bytes: None, retention_ms: None, retention_bytes: None }],
+            Role::Retries => retentions(main),
+            // Compaction keeps dead letters, whatever the retention says.
+            Role::DeadLetters => vec![(None, None)],
+        };
+        let mut candidates = Vec::new();
+        for (retention_ms, retention_bytes) in retentions {
+            for max_bytes in sizes(main) {
+                let candidate = Self { max_bytes, retention_ms, retention_bytes };
+                if !candidates.contains(&candidate) {
+                    candidates.push(candidate);
+                }
+            }
+        }
+        candidates
+    }
+
+    pub(super) fn settings(self) -> Vec<(&'static str, String)> {
+        let all = [
+            (MAX_BYTES, self.max_bytes),
+            (RETENTION_MS, self.retention_ms),
+            (RETENTION_BYTES, self.retention_bytes),
+        ];
+        all.into_iter().filter_map(|(name, value)| Some((name, value?.to_string()))).collect()
+    }
+
+    /// Returns a warning for each limit that puts messages at risk.
+    pub(super) fn costs(self, role: Role, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+        let costs = [
+            (role != Role::Main && self.max_bytes == main.number(MAX_BYTES), NO_ROOM),
+            (role == Role::Retries && self.retention_ms != Some(MONTH_MS), SHORT_RETENTION),
+            (role == Role::Retries && self.retention_bytes != Some(UNLIMITED), LIMITED_BYTES),
+        ];
+        costs.into_iter().filter_map(|(applies, cost)| applies.then_some(cost))
+    }
+}
+
+/// Returns the values of `max.message.bytes`, from the highest. A copy has more headers than its record.
+fn sizes(main: &Settings) -> Vec<Option<i64>> {
+    let Some(own) = main.number(MAX_BYTES) else { return vec![Some(ROOM), None] };
+    let raised = (own + own / 4).min(i32::MAX.into());
+    let sizes = [raised.max(ROOM), raised.min(ROOM), own];
+    sizes.into_iter().filter(|size| *size >= own).map(Some).collect()
+}
+
+/// Returns the values of `retention.ms` and `retention.bytes`, from the safest.
+fn retentions(main: &Settings) -> Vec<(Option<i64>, Option<i64>)> {
+    // A cap of a week is common, and the main topic may use much less of it. One that exceeds the cap predates it.
+    let own = main.number(RETENTION_MS).filter(|own| (0..MONTH_MS).contains(own));
+    let ages = [Some(MONTH_MS), own.max(Some(WEEK_MS)), Some(WEEK_MS), own];
+    let sizes = [Some(UNLIMITED), main.number(RETENTION_BYTES)];
+    ages.into_iter().flat_map(|age| sizes.map(|size| (age, size))).collect()
+}
+
+
+
+
+// JOINED: Chooses how many brokers keep the records of a new topic, and finds out how many keep those of an existing one.
+// JOINED:
+// JOINED: By default, Kafka gives a new topic one replica, and confirms a record that only the leader has. A retry or a dead letter
+// JOINED: is the only record of its message that a group will still read, so its topic needs no fewer replicas than the main one.
+
+pub(super) const MIN_IN_SYNC: &str = "min.insync.replicas";
+
+/// The fewest replicas that can do without one broker, and still store each record twice before it is confirmed.
+const SAFE: i64 = 3;
+
+/// The replication of one attempt to create a topic. `None` stands for the default of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Replication {
+    pub(super) factor: Option<i64>,
+    pub(super) min_in_sync: Option<i64>,
+}
+
+impl Replication {
+    /// Returns the values to try, from the safest. None is below the defaults in the settings of a `broker`.
+    ///
+    /// `main` and its `replicas` describe the topic whose copies the new one gets. Any of the three can be unknown.
+    pub(super) fn candidates(broker: &Settings, main: &Settings, replicas: Option<Replicas>) -> Vec<Self> {
+        let lowest = broker.number("default.replication.factor").unwrap_or(0).max(2);
+        let highest = replicas.map_or(0, |replicas| replicas.count as i64).max(lowest).max(SAFE);
+        let mut candidates = Vec::new();
+        for factor in (lowest..=highest).rev() {
+            // If a record needs all replicas, the restart of one broker stops all publishing.
+            if factor >= SAFE {
+                let wanted = main.number(MIN_IN_SYNC).unwrap_or(0).clamp(2, factor - 1);
+                let min_in_sync = Some(wanted).max(broker.number(MIN_IN_SYNC));
+                candidates.push(Self { factor: Some(factor), min_in_sync });
+            }
+            // A hosted cluster may forbid the setting.
+            candidates.push(Self { factor: Some(factor), min_in_sync: None });
+        }
+        candidates.push(Self { factor: None, min_in_sync: None });
+        candidates
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Replicas {
+    /// The number of replicas of the partition with the fewest.
+    pub(super) count: usize,
+    /// The number of brokers that are up.
+    pub(super) brokers: usize,
+}
+
+impl Replicas {
+    /// Returns `None` if the cluster does not reply at the first try. The callers can do without the result.
+    pub(super) async fn of(clients: &Arc<Clients>, topic: &Topic) -> Option<Self> {
+        let asked = topic.clone();
+        let found =
+            clients.inspect("read replicas", move |inspector| inspector.once().replicas(&asked)).await;
+        found
+            .inspect_err(|error| {
+                tracing::debug!(target: LOG, topic = topic.name, error = %Escaped(Chain(error)), "cannot count the replicas");
+            })
+            .ok()
+    }
+}
+
+/// Warns if the loss of one broker would take records of `main` along, or if a topic for copies is less safe than `main`.
+pub(super) async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic]) {
+    let Some(Replicas { count, brokers: 2.. }) = Replicas::of(clients, main).await else { return };
+    if count == 1 {
+        tracing::warn!(
+            target: LOG, topic = main.name,
+            "the topic has only one replica, so losing one broker can lose its records; add replicas with \
+             `kafka-reassign-partitions`"
+        );
+    }
+    for topic in copies {
+        if Replicas::of(clients, topic).await.is_some_and(|own| own.count < count) {
+            tracing::warn!(
+                target: LOG, topic = topic.name, wanted = count,
+                "the retry or dead-letter topic has fewer replicas than the main topic, so a broker failure \
+                 is more likely to lose its records; add replicas with `kafka-reassign-partitions`"
+            );
+        }
+    }
+}
+
+
+
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(factor: &str, min_in_sync: &str) -> Settings {
+        let all = [("default.replication.factor", factor), (MIN_IN_SYNC, min_in_sync)];
+        Settings(all.map(|(name, value)| (name.into(), value.into())).into())
+    }
+
+    /// Returns the factor and the minimum of each candidate, with 0 for the default.
+    fn tried(broker: &Settings, main: &Settings, count: usize) -> Vec<(i64, i64)> {
+        let candidates = Replication::candidates(broker, main, Some(Replicas { count, brokers: count }));
+        candidates.iter().map(|each| (each.factor.unwrap_or(0), each.min_in_sync.unwrap_or(0))).collect()
+    }
+
+    #[test]
+    fn a_topic_gets_three_replicas_unless_the_cluster_refuses() {
+        for broker in [Settings::default(), settings("1", "1")] {
+            assert_eq!(tried(&broker, &Settings::default(), 1), [(3, 2), (3, 0), (2, 0), (0, 0)]);
+        }
+    }
+
+    #[test]
+    fn safer_defaults_of_the_cluster_are_never_lowered() {
+        assert_eq!(tried(&settings("4", "3"), &Settings::default(), 1), [(4, 3), (4, 0), (0, 0)]);
+    }
+
+    #[test]
+    fn copies_are_as_safe_as_their_topic() {
+        assert_eq!(tried(&settings("3", "2"), &settings("", "3"), 5)[0], (5, 3));
+    }
 }

@@ -14,16 +14,11 @@ use super::clients::Clients;
 use super::connection::Cluster;
 use super::driver::KafkaDriver;
 use super::lifecycle::Lifecycle;
-use super::message::{Outgoing, caveats};
-use super::names::{Names, Role, Topics, topic_of};
-use super::record::Record;
-use super::selection::Selection;
+use super::message::{Outgoing, caveats, Record};
+use super::names::{Names, Role, Topics, topic_of, Selection};
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
-use crate::broker::backend::{
-    Backend, BrokerFacts, Estimates, Part, Presence, Publish, Purpose, Retries, Survey, Tools, Totals, View,
-    Visitor,
-};
+use crate::broker::backend::{Backend, BrokerFacts, Estimates, Part, Presence, Publish, Purpose, Retries, Survey, Tools, Totals, View, Visitor};
 use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -33,6 +28,8 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions, describe};
+
+
 
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
 const NAMESAKE_LIMIT: Duration = Duration::from_secs(1);

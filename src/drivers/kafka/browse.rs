@@ -14,21 +14,21 @@ use tokio::sync::mpsc;
 
 use super::cached::Cached;
 use super::checkpoint::Checkpoint;
-use super::clients::Clients;
+use super::clients::{Clients, ByPartition, Inspector, Plain, Progress, list};
 use super::connection::partitions;
 use super::errors::Request;
-use super::inspector::{ByPartition, Inspector, Plain, Progress, list};
-use super::message::{Incoming, read};
+use super::message::{Incoming, read, Record};
 use super::names::{Role, Topic};
 use super::options::REQUEST_LIMIT;
 use super::packed::Packed;
-use super::record::Record;
 use super::signals::BadBatch;
 use super::threads::TICK;
 use crate::broker::backend::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
+
+
 
 /// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
 const TURN_LIMIT: Duration = Duration::from_secs(2);

@@ -10,21 +10,21 @@ use rdkafka::producer::Producer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{MAX_BYTES, SETTINGS_LIMIT, Settings};
+use super::admin::{MAX_BYTES, SETTINGS_LIMIT, Settings, warn_of_replicas};
 use super::browse::Reader;
-use super::clients::Clients;
+use super::clients::{Clients, Inspector};
 use super::connection::{partitions, persist};
 use super::copies::LONGEST_DELAY;
 use super::destinations::Destinations;
 use super::errors::{CREATION_FIX, Request};
-use super::inspector::Inspector;
 use super::message::Outgoing;
 use super::names::{Role, Topic, Topics};
 use super::publisher::{Client, enqueue};
-use super::replicas::warn_of_replicas;
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+
 
 const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
     `SourceOptions::with_dead_letter_broker`";

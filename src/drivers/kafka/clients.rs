@@ -9,28 +9,47 @@
 //! - The **inspector** answers all questions about topics and offsets. With it, the `watcher` finds out which topic an error means, and when a
 //!   group for retries needs a member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet, BTreeMap};
 use std::sync::{Arc, Weak};
+use std::ops::Range;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{Offset, TopicPartitionList};
+use tokio_util::sync::CancellationToken;
 
-use super::admin::Admin;
+use super::admin::{Admin, Replicas};
 use super::browse::Readers;
-use super::cached::{Cached, LINGER};
-use super::connection::Cluster;
+use super::cached::{Cached, LINGER, Borrowed};
+use super::connection::{Cluster, Change, Context, partitions, persist};
 use super::copies::Copies;
 use super::fetcher::Fetchers;
-use super::inspector::{Inspector, Plain};
-use super::keyed::KeyedTopics;
 use super::member::Members;
 use super::patterns::{self, Patterns};
 use super::publisher::{Client, Producer};
-use super::selection::Selection;
-use super::watcher::Watcher;
-use crate::clock::{Clock, SystemClock};
-use crate::error::Result;
+use super::names::{Selection, Role, marker_of, Topic};
+use super::consumers::watcher::Watcher;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Result, ErrorKind};
 use crate::source::SourceOptions;
+use super::LOG;
+use super::checkpoint::{Checkpoint, LONGEST_TEXT};
+use super::errors::Request;
+use super::feed::Feed;
+use super::native::commits::{self, Commit, Replies};
+use super::native::{Patience, topic_ids};
+use super::options::Start;
+use super::threads::TICK;
+
+
+
+
+
+
 
 /// Each client connects at its first use, and all but the two producers end when they are no longer used.
 pub(super) struct Clients {
@@ -114,4 +133,423 @@ impl Clients {
         }
         self.cluster.threads.close().await;
     }
+}
+
+// JOINED: Records in the cluster that a topic is a keyed queue, so that each process that reads it keeps the order.
+// JOINED:
+// JOINED: The record is a second, empty topic. Finding it needs only `Describe`, and it neither expires nor belongs to a group. Kafka
+// JOINED: accepts no settings of our own on a topic, and deletes the commits of an idle group.
+
+/// The topics for which this program has called `create_keyed_queue`. Its user may be unable to create or see their markers.
+#[derive(Default)]
+pub(super) struct KeyedTopics(Mutex<HashSet<String>>);
+
+impl KeyedTopics {
+    pub(super) fn insert(&self, topic: &str) {
+        self.0.lock().insert(topic.into());
+    }
+
+    pub(super) fn remove(&self, topic: &str) {
+        self.0.lock().remove(topic);
+    }
+}
+
+impl Clients {
+    /// Returns true if the topic is known to be a keyed queue.
+    pub(super) async fn is_keyed(&self, topic: &str) -> Result<bool> {
+        if self.keyed.0.lock().contains(topic) {
+            return Ok(true);
+        }
+        let marker = marker_of(topic);
+        match self.publisher.look_up(&marker, Role::Main).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            // Kafka refuses whether or not the marker exists, and most topics have none.
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                tracing::info!(
+                    target: LOG, topic, marker,
+                    "the topic is treated as a plain queue; if it is a keyed one, grant `Describe` on its marker topic"
+                );
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+
+
+
+// JOINED: Asks the cluster about topics, offsets and groups, all through one client. Each call blocks.
+
+/// The time limit of a request that is not repeated, and the shortest one of a request about a group.
+const ONE_TRY: Duration = Duration::from_secs(4);
+
+/// The time limit for the ids of topics. A commit waits for them.
+const ID_LIMIT: Duration = Duration::from_secs(1);
+
+/// A consumer that joins no group.
+pub(super) type Plain = BaseConsumer<Context<()>>;
+
+impl ConsumerContext for Context<()> {}
+
+/// A value for each partition.
+pub(super) type ByPartition<T> = BTreeMap<i32, T>;
+
+/// The finished and the stored offsets of each partition.
+pub(super) type Progress = ByPartition<(Checkpoint, Range<i64>)>;
+
+/// The offsets of all partitions of a topic. Compaction and transactions leave some without a record.
+#[derive(Clone, Copy)]
+pub(super) struct Offsets {
+    pub(super) unfinished: u64,
+    pub(super) written: u64,
+    /// Changes with each commit, and not while the retention deletes unread records.
+    pub(super) position: u64,
+}
+
+/// The requests of one task. Each is repeated while the cluster elects leaders, unless the task tries [`once`](Self::once).
+#[derive(Clone, Copy)]
+pub(super) struct Inspector<'a> {
+    pub(super) clients: &'a Clients,
+    pub(super) operation: &'static str,
+    pub(super) stop: &'a CancellationToken,
+    repeats: bool,
+}
+
+impl<'a> Inspector<'a> {
+    pub(super) fn new(clients: &'a Clients, operation: &'static str, stop: &'a CancellationToken) -> Self {
+        Self { clients, operation, stop, repeats: true }
+    }
+
+    /// For a thread that serves many topics, and returns to this one later.
+    pub(super) fn once(self) -> Self {
+        Self { repeats: false, ..self }
+    }
+
+    pub(super) fn partitions(&self, topic: &Topic) -> Result<Vec<i32>> {
+        let request = Request::read(self.operation, topic);
+        Ok((0..self.ask(topic, |client, limit| partitions(client.client(), request, limit))?).collect())
+    }
+
+    pub(super) fn replicas(&self, topic: &Topic) -> Result<Replicas> {
+        self.ask_about(topic, |client, limit| {
+            let metadata = client.fetch_metadata(Some(&topic.name), limit)?;
+            let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+            let count = partitions.map(|partition| partition.replicas().len()).min();
+            let count = count.ok_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))?;
+            Ok(Replicas { count, brokers: metadata.brokers().len() })
+        })
+    }
+
+    /// Returns the partitions that have a leader, and true if all do.
+    pub(super) fn led_partitions(&self, topic: &Topic) -> Result<(Vec<i32>, bool)> {
+        self.ask_about(topic, |client, limit| {
+            let metadata = client.fetch_metadata(Some(&topic.name), limit)?;
+            let found =
+                metadata.topics().first().ok_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))?;
+            found.error().map_or(Ok(()), |error| Err(KafkaError::MetadataFetch(error.into())))?;
+            let led = found.partitions().iter().filter(|partition| partition.leader() >= 0);
+            let led: Vec<_> = led.map(|partition| partition.id()).collect();
+            let is_whole = led.len() == found.partitions().len() && !led.is_empty();
+            Ok((led, is_whole))
+        })
+    }
+
+    /// Lets feeds with different topics [find out](Feed::identify) if these have been created again.
+    pub(super) fn identify(&self, feeds: &[&Feed]) -> Result<()> {
+        let Some(first) = feeds.first() else { return Ok(()) };
+        let names: Vec<_> = feeds.iter().map(|feed| &*feed.topic.name).collect();
+        let ids =
+            self.once().ask_about(&first.topic, |client, _| topic_ids(client.client(), &names, ID_LIMIT))?;
+        for feed in feeds {
+            let found = ids.get(&feed.topic.name).cloned();
+            match found.map(|id| id.map_err(|error| Request::read(self.operation, &feed.topic).failed(error)))
+            {
+                Some(Ok(id)) => feed.identify(id),
+                // A commit could reach the next topic with this name.
+                Some(Err(error))
+                    if error.kind() == ErrorKind::NotFound
+                        && !self.clients.cluster.is_recent(&feed.topic.name, Change::Created) =>
+                {
+                    feed.fail(error)
+                }
+                // A broker can be late to learn of a topic. The watcher finds any other cause.
+                _ => feed.is_suspect.store(true, SeqCst),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first offsets of partitions, or those after their last records, also behind an open transaction.
+    pub(super) fn bounds(&self, topic: &Topic, partitions: &[i32], side: Start) -> Result<ByPartition<i64>> {
+        self.ask_about(topic, |client, limit| bounds(client, topic, partitions, side, limit))
+    }
+
+    /// Returns the offsets after the last records of several topics, with one request to each broker.
+    pub(super) fn ends(&self, topics: &[(&Topic, &[i32])]) -> Result<BTreeMap<String, ByPartition<i64>>> {
+        let Some((first, _)) = topics.first() else { return Ok(BTreeMap::new()) };
+        let mut all: Vec<_> =
+            topics.iter().flat_map(|(topic, ids)| ids.iter().map(|id| (&*topic.name, *id))).collect();
+        all.sort_unstable();
+        all.dedup();
+        self.ask_about(first, |client, limit| bounds_of_topics(client, &all, Start::Latest, limit))
+    }
+
+    pub(super) fn stored(&self, topic: &Topic, partitions: &[i32]) -> Result<ByPartition<Range<i64>>> {
+        let starts = self.bounds(topic, partitions, Start::Earliest)?.into_iter();
+        let sides = starts.zip(self.bounds(topic, partitions, Start::Latest)?.into_values());
+        Ok(sides.map(|((partition, start), end)| (partition, start..end)).collect())
+    }
+
+    /// Returns the commits that the group of `topic` has now.
+    pub(super) fn commits(&self, topic: &Topic, partitions: &[i32]) -> Result<ByPartition<Checkpoint>> {
+        let none = |partition: &i32| to_commit(topic, *partition, -1, String::new());
+        let asked: Vec<_> = partitions.iter().map(none).collect();
+        let found = self.ask_group(topic, &asked, commits::read)?.into_iter();
+        let found = found.filter(|commit| commit.offset >= 0);
+        Ok(found
+            .map(|commit| (commit.partition, Checkpoint::read(commit.offset, &commit.metadata)))
+            .collect())
+    }
+
+    /// Returns the commits of the group. For retries, the [backup](Topic::backup) replaces those that have expired.
+    pub(super) fn checkpoints(&self, topic: &Topic, partitions: &[i32]) -> Result<ByPartition<Checkpoint>> {
+        let mut checkpoints = self.commits(topic, partitions)?;
+        if topic.role == Role::Retries {
+            match self.commits(&topic.backup(), &without(partitions, &checkpoints)) {
+                // Sources that may not use the backup stay in the group.
+                Err(error) if error.kind() == ErrorKind::Refused => {}
+                backup => checkpoints.extend(backup?),
+            }
+        }
+        Ok(checkpoints)
+    }
+
+    /// Commits for a group without joining it. Does nothing if the group has members, because they commit.
+    pub(super) fn commit(&self, topic: &Topic, checkpoints: &ByPartition<Checkpoint>) -> Result<()> {
+        let commit =
+            |(id, done): (&i32, &Checkpoint)| to_commit(topic, *id, done.offset(), done.write(LONGEST_TEXT));
+        self.write(topic, &Vec::from_iter(checkpoints.iter().map(commit)), |code| {
+            code == Code::UnknownMemberId
+        })
+    }
+
+    /// Returns an error unless the user has `Read` on the group, and on the topic.
+    ///
+    /// Commits for a partition that does not exist. Kafka checks both permissions first, and stores nothing.
+    pub(super) fn check_reading(&self, topic: &Topic) -> Result<()> {
+        let shows_nothing_missing = |code| {
+            use Code::{
+                CoordinatorLoadInProgress, CoordinatorNotAvailable, GroupAuthorizationFailed, NotCoordinator,
+                TopicAuthorizationFailed,
+            };
+            let is_refusal = matches!(code, GroupAuthorizationFailed | TopicAuthorizationFailed);
+            !is_refusal
+                && !matches!(code, NotCoordinator | CoordinatorNotAvailable | CoordinatorLoadInProgress)
+        };
+        self.write(topic, &[to_commit(topic, i32::MAX, 0, String::new())], shows_nothing_missing)
+    }
+
+    /// Returns the progress of the group in a topic with commits.
+    pub(super) fn progress(&self, topic: &Topic) -> Result<Progress> {
+        let partitions = self.partitions(topic)?;
+        let stored = self.stored(topic, &partitions)?;
+        let mut checkpoints = match topic.role == Role::Retries && stored.values().all(Range::is_empty) {
+            true => ByPartition::new(),
+            false => self.checkpoints(topic, &partitions)?,
+        };
+        // A source reads a partition from its start if the commit is beyond its end. That end may have moved meanwhile.
+        let is_beyond = |id: &i32| {
+            checkpoints.get(id).zip(stored.get(id)).is_some_and(|(done, all)| done.offset() > all.end)
+        };
+        for (id, end) in
+            self.bounds(topic, &Vec::from_iter(partitions.iter().copied().filter(is_beyond)), Start::Latest)?
+        {
+            checkpoints.entry(id).and_modify(|done| {
+                *done = if done.offset() > end { Checkpoint::at(0) } else { done.clone() }
+            });
+        }
+        let skips = self.clients.cluster.options.skips_uncommitted(topic, !checkpoints.is_empty());
+        let with_checkpoint = |(id, all): (i32, Range<i64>)| {
+            let start = if skips { all.end } else { all.start };
+            (id, (checkpoints.remove(&id).unwrap_or(Checkpoint::at(start)), all))
+        };
+        Ok(stored.into_iter().map(with_checkpoint).collect())
+    }
+
+    pub(super) fn count(&self, topic: &Topic) -> Result<Offsets> {
+        let progress = self.progress(topic)?;
+        let positions = progress.values().map(|(checkpoint, stored)| {
+            let finished = stored.end.unsigned_abs() - checkpoint.unfinished_in(&(0..stored.end));
+            // Without a commit, the checkpoint moves with the start.
+            if finished == stored.start.unsigned_abs() { 0 } else { finished }
+        });
+        Ok(Offsets {
+            position: positions.sum(),
+            unfinished: progress.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum(),
+            written: progress.values().map(|(_, stored)| stored.end.unsigned_abs()).sum(),
+        })
+    }
+
+    fn write(&self, topic: &Topic, all: &[Commit], is_harmless: fn(Code) -> bool) -> Result<()> {
+        let written = self.ask_group(topic, all, |client, group, all, patience| {
+            let mut replies = commits::write(client, group, all, patience)?;
+            let is_failure = |error: &KafkaError| !error.rdkafka_error_code().is_some_and(is_harmless);
+            replies.retain(|(_, result)| result.as_ref().is_err_and(is_failure));
+            Ok(replies)
+        });
+        written.map(drop)
+    }
+
+    fn ask_group(
+        &self,
+        topic: &Topic,
+        all: &[Commit],
+        send: impl Fn(&Borrowed<'_, Plain>, &str, &[Commit], Patience<'_>) -> KafkaResult<Replies>,
+    ) -> Result<Vec<Commit>> {
+        if all.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.ask_about(topic, |client, limit| {
+            let patience = Patience { end: after(SystemClock.now(), limit.max(ONE_TRY)), stop: self.stop };
+            let replies = send(client, &topic.group, all, patience).and_then(|replies| {
+                replies.into_iter().map(|(commit, result)| result.map(|()| commit)).collect()
+            });
+            // A client never forgets a coordinator that is up, even if it has moved or is silent.
+            let code = replies.as_ref().err().and_then(KafkaError::rdkafka_error_code);
+            if matches!(code, Some(Code::NotCoordinator | Code::OperationTimedOut)) {
+                client.discard();
+            }
+            replies
+        })
+    }
+
+    fn ask_about<T>(
+        &self,
+        topic: &Topic,
+        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> KafkaResult<T>,
+    ) -> Result<T> {
+        let (cluster, request) = (&self.clients.cluster, Request::read(self.operation, topic));
+        self.ask(topic, |client, limit| send(client, limit).map_err(|error| cluster.failed(request, error)))
+    }
+
+    pub(super) fn ask<T>(
+        &self,
+        topic: &Topic,
+        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> Result<T>,
+    ) -> Result<T> {
+        let Clients { cluster, inspector, .. } = self.clients;
+        let try_once = |limit| {
+            let create = || cluster.client(cluster.options.inspector(topic), ());
+            // The callbacks run in a poll, and report its errors.
+            let client = inspector.get(&cluster.threads, create, |client| drop(client.poll(TICK)))?;
+            send(&client, limit).map_err(|error| match client.context().refusal() {
+                Some(refusal) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
+                    // A new client reads the password and the certificates again.
+                    client.discard();
+                    refusal
+                }
+                _ => error,
+            })
+        };
+        if self.repeats { persist(self.stop, try_once) } else { try_once(ONE_TRY) }
+    }
+}
+
+fn to_commit(topic: &Topic, partition: i32, offset: i64, metadata: String) -> Commit {
+    Commit { topic: topic.name.clone(), partition, offset, metadata }
+}
+
+/// Returns the partitions that have no value.
+pub(super) fn without<T>(partitions: &[i32], values: &ByPartition<T>) -> Vec<i32> {
+    partitions.iter().copied().filter(|id| !values.contains_key(id)).collect()
+}
+
+/// Returns a list for librdkafka. Keep it in a small scope, because a consumer cannot end while a list refers to it.
+pub(super) fn list(topic: &Topic, offsets: impl IntoIterator<Item = (i32, Offset)>) -> TopicPartitionList {
+    offsets.into_iter().map(|(partition, offset)| (topic.name.clone(), partition, offset)).collect()
+}
+
+/// Returns the first offsets of partitions, or those after the last records that this consumer may read.
+pub(super) fn bounds<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    topic: &Topic,
+    partitions: &[i32],
+    side: Start,
+    limit: Duration,
+) -> KafkaResult<ByPartition<i64>> {
+    let all: Vec<_> = partitions.iter().map(|id| (&*topic.name, *id)).collect();
+    Ok(bounds_of_topics(consumer, &all, side, limit)?.remove(&topic.name).unwrap_or_default())
+}
+
+fn bounds_of_topics<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    partitions: &[(&str, i32)],
+    side: Start,
+    limit: Duration,
+) -> KafkaResult<BTreeMap<String, ByPartition<i64>>> {
+    let mut bounds = BTreeMap::<_, ByPartition<_>>::new();
+    if partitions.is_empty() {
+        return Ok(bounds);
+    }
+    let side = if side == Start::Earliest { Offset::Beginning } else { Offset::End };
+    let asked = partitions.iter().map(|(topic, id)| ((*topic).to_owned(), *id, side)).collect();
+    let found = match consumer.offsets_for_times(asked, limit) {
+        Err(error) if error.rdkafka_error_code() == Some(Code::UnknownPartition) => {
+            return Err(why_no_leader(consumer, partitions, limit));
+        }
+        found => found?,
+    };
+    for bound in found.elements() {
+        let Offset::Offset(offset @ 0..) = bound.error().map(|()| bound.offset())? else {
+            return Err(KafkaError::OffsetFetch(Code::OffsetNotAvailable));
+        };
+        bounds.entry(bound.topic().to_owned()).or_default().insert(bound.partition(), offset);
+    }
+    Ok(bounds)
+}
+
+/// Asks a broker whether partitions are missing, or only have no leader.
+///
+/// librdkafka reports them as unknown whenever its cache has a leader for none, and does not refresh the cache. This request does.
+fn why_no_leader<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    partitions: &[(&str, i32)],
+    limit: Duration,
+) -> KafkaError {
+    let check = |asked: &[(&str, i32)]| {
+        let metadata = consumer.fetch_metadata(asked.first().map(|(topic, _)| *topic), limit)?;
+        for topic in metadata.topics() {
+            topic.error().map_or(Ok(()), |error| Err(KafkaError::MetadataFetch(error.into())))?;
+            if asked.iter().any(|(_, id)| topic.partitions().iter().all(|found| found.id() != *id)) {
+                return Err(KafkaError::MetadataFetch(Code::UnknownPartition));
+            }
+        }
+        Ok(())
+    };
+    let checked = partitions.chunk_by(|one, next| one.0 == next.0).try_for_each(check);
+    checked.err().unwrap_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))
+}
+
+
+
+
+#[test]
+fn a_partition_without_a_leader_is_not_missing_and_its_next_leader_is_found() {
+    let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
+    cluster.create_topic("orders", 1, 1).unwrap();
+    cluster.partition_leader("orders", 0, None).unwrap();
+    let consumer: BaseConsumer =
+        rdkafka::ClientConfig::new().set("bootstrap.servers", cluster.bootstrap_servers()).create().unwrap();
+    let end_of = |partition| {
+        let ends =
+            bounds_of_topics(&consumer, &[("orders", partition)], Start::Latest, Duration::from_mins(1));
+        ends.map(|ends| ends["orders"][&partition]).map_err(|error| error.rdkafka_error_code())
+    };
+    assert_eq!(end_of(0), Err(Some(Code::LeaderNotAvailable)));
+    assert_eq!(end_of(1), Err(Some(Code::UnknownPartition)));
+
+    cluster.partition_leader("orders", 0, Some(1)).unwrap();
+    assert_eq!(end_of(0).or_else(|_| end_of(0)), Ok(0), "the first call refreshes the cache");
 }

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::browse::Reader;
 use super::feed::{Feed, Ownership};
-use super::inspector::Inspector;
+use super::clients::Inspector;
 use super::options::Start;
 use super::signals::BadBatch;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
+
 
 /// The time between two reads of a corrupt batch. Another replica may have become the leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);

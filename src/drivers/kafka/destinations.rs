@@ -9,7 +9,7 @@ use super::LOG;
 use super::copies::{Copies, LONGEST_DELAY};
 use super::feed::Token;
 use super::names::{Role, Topic, Topics};
-use super::retries::Retries;
+use super::consumers::Retries;
 use crate::broker::Broker;
 use crate::clock::{SystemClock, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -17,6 +17,10 @@ use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, Destination, SourceOptions};
+
+
+
+
 
 /// The time limit for a dead letter on another broker. The engine gives up on a whole batch after 10 s.
 const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(8);

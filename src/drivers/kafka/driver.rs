@@ -1,25 +1,37 @@
 //! Fetches and settles for the queues of a source.
 
-use std::iter::{empty, repeat_n};
-use std::sync::Arc;
+use std::iter::{empty, repeat_n, once};
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::atomic::Ordering::SeqCst;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Notify;
 
-use super::clients::Clients;
-use super::feed::{Room, Shares, Token};
-use super::findings;
-use super::inputs::Inputs;
-use super::names::Role;
-use super::reading::Reading;
-use super::record::Record;
+use super::clients::{Clients, Inspector, without};
+use super::feed::{Room, Shares, Token, Feed, Partition};
+use super::names::{Role, Selection, Topic, Topics};
+use super::consumers::{Reading, Retries};
+use super::message::Record;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts, WaitingRetry};
-use crate::error::Result;
+use crate::error::{Result, Error, ErrorKind};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
+use super::checks::{is_missing, RetryRights, check_retries, inspect};
+use super::LOG;
+use super::destinations::Destinations;
+use super::threads::TICK;
+use super::corruption::Corruption;
+
+
+
+
 
 /// The time without a record after which a stopped partition counts as a stall of the source.
 const QUIET: Duration = Duration::from_secs(20);
@@ -190,7 +202,7 @@ impl Driver for KafkaDriver {
         if !is_first {
             self.inputs.refresh().await?;
         }
-        Ok(findings::find(&self.inputs, after(*self.fetched_at.lock(), QUIET) <= SystemClock.now()))
+        Ok(find(&self.inputs, after(*self.fetched_at.lock(), QUIET) <= SystemClock.now()))
     }
 
     fn note_retry(&self, token: &Token, retry: WaitingRetry) {
@@ -228,3 +240,446 @@ impl Driver for KafkaDriver {
         self.inputs.close().await
     }
 }
+
+// JOINED: The queues of one source. With a pattern, they follow the topics of the cluster.
+
+/// The number of queues that are checked at once. Each check needs some threads.
+const CONCURRENT_CHECKS: usize = 8;
+
+pub(super) struct Inputs {
+    pub(super) clients: Arc<Clients>,
+    /// Wakes the driver when a fetch may find something.
+    pub(super) arrived: Arc<Notify>,
+    /// The reason why a topic that matches the pattern is not read.
+    pub(super) refusal: Mutex<Option<Error>>,
+    /// True if any queue was keyed when the source opened. The order then applies to all.
+    pub(super) is_keyed: bool,
+    selection: Selection,
+    options: SourceOptions,
+    all: Mutex<Arc<[Arc<Input>]>>,
+    refreshed_at: Mutex<Instant>,
+}
+
+impl Inputs {
+    /// Checks the queues that a name stands for, and waits until their member has joined its group.
+    pub(super) async fn open(clients: &Arc<Clients>, name: &str, options: &SourceOptions) -> Result<Self> {
+        let mut inputs = Self {
+            clients: Arc::clone(clients),
+            arrived: Arc::default(),
+            refusal: Mutex::default(),
+            is_keyed: false,
+            selection: Selection::read(name)?,
+            options: options.clone(),
+            all: Mutex::default(),
+            refreshed_at: Mutex::new(SystemClock.now()),
+        };
+        let opening = clients.members.opening();
+        let queues = clients.select(&inputs.selection, options).await?;
+        let checks = Vec::from_iter(queues.iter().map(|queue| inputs.check(queue)));
+        let mut checked: Vec<_> = stream::iter(checks).buffered(CONCURRENT_CHECKS).collect().await;
+        if inputs.has_pattern() {
+            // Even without a topic, a pattern needs a group.
+            clients.cluster.options.names.group_of(options)?;
+            checked = inputs.treat_as_running(checked);
+        }
+        all_or_errors(checked)?.into_iter().try_for_each(|queue| inputs.start(queue))?;
+        drop(opening);
+        inputs.is_keyed = inputs.all().iter().any(|input| input.is_keyed);
+        try_join_all(inputs.all().iter().map(|input| input.until_joined())).await?;
+        Ok(inputs)
+    }
+
+    /// Applies the rules of a running pattern at its start, so that a restart changes nothing.
+    ///
+    /// A topic that cannot be read stops no other. If the group has commits in any topic, the others are new, and have
+    /// only new records.
+    fn treat_as_running(&self, mut checked: Vec<Result<Checked>>) -> Vec<Result<Checked>> {
+        if checked.iter().any(Result::is_ok) {
+            let refused = checked.extract_if(.., |queue| queue.as_ref().is_err_and(is_missing));
+            *self.refusal.lock() = refused.last().and_then(Result::err);
+        }
+        let is_per_partition = self.clients.cluster.options.is_latest_per_partition;
+        if !is_per_partition && checked.iter().flatten().any(Checked::skips_nothing) {
+            return checked.into_iter().map(|queue| queue.map(Checked::skip_nothing)).collect();
+        }
+        checked
+    }
+
+    fn has_pattern(&self) -> bool {
+        matches!(self.selection, Selection::Pattern(_))
+    }
+
+    async fn check(&self, queue: &str) -> Result<Checked> {
+        let checked = Checked::new(&self.clients, queue, &self.options, &self.arrived).await?;
+        Ok(if self.has_pattern() { checked.skip_retries() } else { checked })
+    }
+
+    fn start(&self, queue: Checked) -> Result<()> {
+        let (input, mut all) = (queue.start(&self.clients, &self.arrived)?, self.all.lock());
+        *all = all.iter().cloned().chain([Arc::new(input)]).collect();
+        Ok(())
+    }
+
+    pub(super) fn all(&self) -> Arc<[Arc<Input>]> {
+        Arc::clone(&self.all.lock())
+    }
+
+    pub(super) fn readings(&self) -> Vec<Arc<Reading>> {
+        self.all().iter().flat_map(|input| input.readings()).collect()
+    }
+
+    /// Returns an error if no queue works. It would pause the others, so the next look reports a fault of only some.
+    pub(super) fn health(&self) -> Result<()> {
+        let inputs = self.all();
+        let mut errors: Vec<_> = inputs.iter().filter_map(|input| input.health().err()).collect();
+        // A topic that is deleted no longer matches.
+        errors.retain(|error| !self.has_pattern() || error.kind() != ErrorKind::NotFound);
+        let is_total = errors.len() == inputs.len();
+        errors.sort_by_key(Error::is_transient);
+        errors.into_iter().next().filter(|error| is_total || !error.is_transient()).map_or(Ok(()), Err)
+    }
+
+    /// Asks the cluster for new topics and new permissions, if that is due.
+    pub(super) async fn refresh(&self) -> Result<()> {
+        let due = after(*self.refreshed_at.lock(), self.clients.cluster.options.refresh_interval());
+        if SystemClock.now() < due {
+            return Ok(());
+        }
+        if self.has_pattern() {
+            self.follow_pattern().await?;
+        }
+        *self.refreshed_at.lock() = SystemClock.now();
+        let inputs = self.all();
+        let checks = Vec::from_iter(inputs.iter().map(|input| input.check_retries()));
+        stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).try_collect().await
+    }
+
+    async fn follow_pattern(&self) -> Result<()> {
+        let mut new = self.clients.select(&self.selection, &self.options).await?;
+        let is_gone =
+            |input: &Input| input.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound);
+        let all = self.all();
+        *self.all.lock() =
+            all.iter().filter(|input| new.remove(&input.queue) || !is_gone(input)).cloned().collect();
+
+        let _opening = self.clients.members.opening();
+        let add = |queue: String| async move {
+            match self.check(&queue).await {
+                Err(error) if is_missing(&error) => Ok(Some(error)),
+                checked => self.start(checked?.skip_nothing()).map(|()| None),
+            }
+        };
+        let refusals: Vec<_> =
+            stream::iter(new).map(add).buffer_unordered(CONCURRENT_CHECKS).try_collect().await?;
+        *self.refusal.lock() = refusals.into_iter().flatten().next();
+        Ok(())
+    }
+
+    pub(super) async fn close(&self) -> Result<()> {
+        // The shared clients end with their last source, also if the program keeps a closed one.
+        let inputs = take(&mut *self.all.lock());
+        join_all(inputs.iter().map(|input| input.close())).await.into_iter().collect()
+    }
+}
+
+/// Returns one error for all queues that lack something.
+fn all_or_errors(checked: Vec<Result<Checked>>) -> Result<Vec<Checked>> {
+    let errors: Vec<_> = checked.iter().filter_map(|result| result.as_ref().err()).collect();
+    if errors.len() < 2 || !errors.iter().copied().all(is_missing) {
+        return checked.into_iter().collect();
+    }
+    let texts: BTreeSet<_> = errors.iter().filter_map(|error| error.message()).collect();
+    Err(errors[0].clone().with_message(Vec::from_iter(texts).join("; also, ")))
+}
+
+
+
+
+// JOINED: One queue of a source: its topic, and its retries.
+
+/// The longest wait for the first commit of a group that starts at the end. Another program may never commit.
+const FIRST_COMMIT_LIMIT: Duration = Duration::from_secs(10);
+
+pub(super) struct Input {
+    pub(super) queue: String,
+    pub(super) is_keyed: bool,
+    pub(super) main: Arc<Reading>,
+    /// Set once the source may read the retries.
+    retries: OnceLock<Arc<Retries>>,
+    clients: Arc<Clients>,
+    arrived: Arc<Notify>,
+}
+
+/// A queue that has passed its checks.
+pub(super) struct Checked {
+    queue: String,
+    is_keyed: bool,
+    feed: Arc<Feed>,
+    rights: Option<RetryRights>,
+}
+
+impl Checked {
+    pub(super) async fn new(
+        clients: &Arc<Clients>,
+        queue: &str,
+        options: &SourceOptions,
+        arrived: &Arc<Notify>,
+    ) -> Result<Self> {
+        let topics = clients.cluster.options.names.topics(queue, options)?;
+        let destinations = Arc::new(Destinations::new(queue, topics, options));
+        let (rights, topic) = (inspect(clients, &destinations).await?, destinations.topics.first());
+        let counted = topic.clone();
+        let partitions = clients.inspect("open", move |inspector| inspector.partitions(&counted)).await?;
+        let feed = Feed::new(topic, partitions.len(), &destinations, arrived);
+        if clients.cluster.options.skips_uncommitted(topic, false) {
+            let topic = topic.clone();
+            let skipped = clients.inspect("open", move |inspector| skipped_partitions(inspector, &topic));
+            feed.skipped_partitions.store(skipped.await?, SeqCst);
+        }
+        let is_keyed = topic.role == Role::Main && clients.is_keyed(&topic.name).await?;
+        Ok(Self { queue: queue.into(), is_keyed, feed, rights })
+    }
+
+    /// Returns true if the group has commits in this topic, or does not start at the end.
+    pub(super) fn skips_nothing(&self) -> bool {
+        self.feed.skipped_partitions.load(SeqCst) == 0
+    }
+
+    /// Reads a topic from its start whatever `auto.offset.reset` says, because it is newer than the group.
+    pub(super) fn skip_nothing(self) -> Self {
+        self.feed.skipped_partitions.store(0, SeqCst);
+        self
+    }
+
+    /// Leaves out the retries that other queues keep in this topic.
+    pub(super) fn skip_retries(self) -> Self {
+        self.feed.skips_retries.store(true, SeqCst);
+        self
+    }
+
+    /// Starts to read, and does not wait for the group.
+    pub(super) fn start(self, clients: &Arc<Clients>, arrived: &Arc<Notify>) -> Result<Input> {
+        let Self { queue, is_keyed, feed, rights } = self;
+        let main = Arc::new(Reading::start(clients, &feed.topic.clone(), feed)?);
+        let (clients, arrived) = (Arc::clone(clients), Arc::clone(arrived));
+        let input = Input { queue, is_keyed, main, retries: OnceLock::new(), clients, arrived };
+        rights.map_or(Ok(()), |rights| input.adopt(rights))?;
+        Ok(input)
+    }
+}
+
+/// Returns the number of partitions that begin at their end if they have no commit.
+fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
+    let partitions = inspector.partitions(topic)?;
+    let commits = inspector.commits(topic, &partitions)?;
+    let uncommitted = without(&partitions, &commits);
+    if inspector.clients.cluster.options.skips_uncommitted(topic, !commits.is_empty()) {
+        return Ok(if uncommitted.is_empty() { 0 } else { partitions.len() as i32 });
+    }
+    let mut stored = inspector.stored(topic, &uncommitted)?;
+    stored.retain(|_, offsets| !offsets.is_empty());
+    if !stored.is_empty() {
+        tracing::warn!(
+            target: LOG, topic = topic.name, partitions = ?Vec::from_iter(stored.keys()),
+            "partitions without a committed offset will be read from the beginning despite \
+             `auto.offset.reset=latest`, which applies only to new groups; to skip their old records, set \
+             `latest_applies_to=partition`"
+        );
+    }
+    Ok(0)
+}
+
+impl Input {
+    pub(super) fn destinations(&self) -> &Arc<Destinations> {
+        &self.main.feed.destinations
+    }
+
+    /// Waits until the member has joined its group. Only the first queues of a broker wait for a rebalance.
+    pub(super) async fn until_joined(&self) -> Result<()> {
+        let Reading { feed, member, .. } = &*self.main;
+        member.until_joined().await?;
+        let skipped @ 1.. = feed.skipped_partitions.load(SeqCst) else { return Ok(()) };
+        // Records from now on must not be skipped, so the group needs its start first.
+        let started = within(&SystemClock, FIRST_COMMIT_LIMIT, async {
+            loop {
+                let topic = feed.topic.clone();
+                let all = Vec::from_iter(0..skipped);
+                let commits = self.clients.inspect("open", move |inspector| inspector.commits(&topic, &all));
+                if commits.await?.len() == skipped as usize {
+                    return Ok(());
+                }
+                SystemClock.sleep(TICK / 2).await;
+            }
+        });
+        started.await.unwrap_or_else(|| {
+            tracing::warn!(
+                target: LOG, topic = feed.topic.name,
+                "a crash or rebalance could skip records, because the starting offsets for \
+                 `auto.offset.reset=latest` have not been committed yet; retrying the commit"
+            );
+            Ok(())
+        })
+    }
+
+    /// Returns the topics that are being read.
+    pub(super) fn readings(&self) -> impl Iterator<Item = Arc<Reading>> + use<> {
+        once(Arc::clone(&self.main)).chain(self.retries.get().and_then(|retries| retries.reading()))
+    }
+
+    /// Returns the reason why no records arrive.
+    pub(super) fn health(&self) -> Result<()> {
+        self.main.health().and_then(|()| self.retries.get().map_or(Ok(()), |retries| retries.health()))
+    }
+
+    /// Finds out if retries that wait in the process can use their topic now.
+    pub(super) async fn check_retries(&self) -> Result<()> {
+        let destinations = self.destinations();
+        if destinations.refusal.lock().is_none() {
+            return Ok(());
+        }
+        let rights = check_retries(&self.clients, destinations.topics.retries()).await;
+        rights.unknown().map_or(Ok(()), Err)?;
+        self.adopt(rights)
+    }
+
+    fn adopt(&self, rights: RetryRights) -> Result<()> {
+        let destinations = self.destinations();
+        // Retries of other processes are read even without the permission to write.
+        if let Topics::Queue { main, retries, .. } = &destinations.topics
+            && rights.reading.is_empty()
+            && self.retries.get().is_none()
+        {
+            let retries = Retries::watch(&self.clients, [main, retries], destinations, &self.arrived)?;
+            *destinations.retries.lock() = Arc::downgrade(self.retries.get_or_init(|| retries));
+        }
+        *destinations.refusal.lock() = rights.refusal();
+        Ok(())
+    }
+
+    pub(super) async fn close(&self) -> Result<()> {
+        let retries =
+            async { if let Some(retries) = self.retries.get() { retries.close().await } else { Ok(()) } };
+        let (main, retries) = tokio::join!(self.main.close(), retries);
+        main.and(retries)
+    }
+}
+
+
+
+
+// JOINED: Words the warnings about an open source. Does no I/O.
+
+const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
+     handlers, and for earlier warnings about the retry topic";
+const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
+    exceeded quota, or a transaction that a producer has left open";
+const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
+    partitions to that topic";
+
+/// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
+///
+/// While other partitions deliver, its consumer would change between a stall and work every few seconds.
+pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
+    let (mut findings, all, readings) = (Findings::default(), inputs.all(), inputs.readings());
+    let about_partitions = |cause: &str, find: fn(&Feed) -> Vec<i32>| {
+        let mut found = readings.iter().map(|reading| (find(&reading.feed), &reading.feed.topic.name));
+        let (partitions, topic) = found.find(|(partitions, _)| !partitions.is_empty())?;
+        Some(format!("partitions {partitions:?} of topic {topic:?} {cause}"))
+    };
+
+    let refusal = inputs.refusal.lock().clone();
+    let fault = all.iter().find_map(|input| input.health().err()).filter(|_| inputs.health().is_ok());
+    let blockages = [
+        (
+            "new topic",
+            refusal.map(|error| format!("a topic that matches the pattern is not being consumed: {error}")),
+        ),
+        ("topic", fault.map(|error| format!("one of the source's topics cannot be consumed: {error}"))),
+        ("corrupt", about_corruption(&readings, describe_corruption)),
+        ("gaps", about_partitions(GAPS, |feed| feed.partitions_that(Partition::has_too_many_gaps))),
+        ("withheld", about_partitions(WITHHELD, |feed| feed.withheld.lock().clone())),
+    ];
+    for (subject, text) in blockages {
+        match text {
+            Some(text) if is_quiet => findings.block(subject, text),
+            Some(text) => findings.warn(subject, text),
+            None => {}
+        }
+    }
+
+    if let Some(text) = about_corruption(&readings, advise_skipping) {
+        findings.warn("skip", text);
+    }
+    if all.is_empty() {
+        findings.warn(
+            "pattern",
+            "no topic matches the pattern, so nothing is being consumed; check the pattern, and that the \
+             user has the `Describe` permission on the topics",
+        );
+    }
+    if let Some(input) = all.iter().find(|input| input.is_keyed && !inputs.is_keyed) {
+        let text = format!(
+            "the new topic {:?} is a keyed queue, but the source was opened without one; restart the consumer \
+             to keep its order, unless it has `ordered_by_key`",
+            input.queue
+        );
+        findings.warn("keys", text);
+    }
+    let refused = all.iter().find_map(|input| {
+        let destinations = input.destinations();
+        let error = destinations.refusal.lock().clone()?;
+        Some((destinations.topics.retries().name.clone(), error))
+    });
+    if let Some((topic, error)) = refused {
+        let cause = error.message().unwrap_or_default();
+        findings.warn(
+            "retries",
+            format!("retries will wait in this process's memory instead of in topic {topic:?}: {cause}"),
+        );
+    }
+    if let Some(text) = about_partitions(DELAYS, |feed| feed.partitions_that(Partition::has_too_many_delays))
+    {
+        findings.warn("delays", text);
+    }
+    // These findings need no request, so the next look can come in a few seconds.
+    findings.is_provisional = true;
+    findings
+}
+
+/// Joins the texts for all partitions that have stopped at a corrupt batch.
+fn about_corruption(
+    readings: &[Arc<Reading>],
+    word: fn(&Topic, i32, &Corruption) -> Option<String>,
+) -> Option<String> {
+    let mut texts = Vec::new();
+    for feed in readings.iter().map(|reading| &reading.feed) {
+        let assignment = feed.assignment();
+        let partitions = assignment.partitions.iter();
+        texts.extend(partitions.filter_map(|(id, each)| word(&feed.topic, *id, each.corruption.as_ref()?)));
+    }
+    (!texts.is_empty()).then(|| texts.join("; also, "))
+}
+
+fn describe_corruption(
+    topic: &Topic,
+    partition: i32,
+    Corruption { batch, .. }: &Corruption,
+) -> Option<String> {
+    Some(format!(
+        "partition {partition} of topic {:?} has stopped at offset {}, because a record batch is corrupt: {}; \
+         make an intact replica the leader, or skip the batch (see `docs/reference/kafka.md`)",
+        topic.name, batch.offset, batch.reason
+    ))
+}
+
+fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
+    Some(format!(
+        "to skip the corrupt batch (its records will be lost), wait until the earlier records have been handled, \
+         stop the consumers, and run `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic \
+         {}:{partition} --to-offset {}`",
+        topic.group, topic.name, corruption.end?
+    ))
+}
+
+
+

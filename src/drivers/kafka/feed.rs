@@ -5,28 +5,28 @@
 
 mod assignment;
 mod partition;
-mod shares;
-mod token;
 
 use std::iter::once;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::SystemTime;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+
 pub(super) use partition::{Flow, Partition, Polled, Room};
-pub(super) use shares::Shares;
-pub(super) use token::{Ownership, Token};
+pub(super) use assignment::Shares;
+pub(super) use partition::{Ownership, Token};
 
 use self::assignment::Assignment;
 use super::LOG;
 use super::checkpoint::Checkpoint;
 use super::destinations::Destinations;
-use super::inspector::ByPartition;
+use super::clients::ByPartition;
 use super::message::Incoming;
 use super::names::Topic;
 use crate::clock::{Clock, SystemClock};
@@ -43,7 +43,7 @@ pub(super) struct Feed {
     pub(super) skipped_partitions: AtomicI32,
     /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
     pub(super) skips_retries: AtomicBool,
-    /// True if a client has reported an error that may be about this topic. The [watcher](super::watcher) finds out.
+    /// True if a client has reported an error that may be about this topic. The [watcher](super::consumers::watcher) finds out.
     pub(super) is_suspect: AtomicBool,
     /// The partitions whose records Kafka does not deliver, as the watcher has last found them.
     pub(super) withheld: Mutex<Vec<i32>>,

@@ -13,11 +13,10 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::Clients;
+use super::clients::{Clients, Inspector, Plain, list};
 use super::connection::persist;
 use super::errors::Request;
 use super::feed::{Feed, Flow, Ownership, Polled};
-use super::inspector::{Inspector, Plain, list};
 use super::message::read;
 use super::names::{Role, Topic};
 use super::packed::{Block, Packed};
@@ -26,6 +25,8 @@ use super::threads::{TICK, Thread, panicked, pause};
 use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+
 
 /// The size of the records that are passed to the driver at once.
 const BATCH: usize = 256 << 10;

@@ -3,21 +3,18 @@
 //! One thread polls (`session`, `rebalance`), and another one commits (`committer`), because each can block for a whole
 //! rebalance. A third one watches the session timeout (`lease`).
 
-mod committer;
-mod lease;
-mod orphans;
-mod rebalance;
 mod session;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::committer::Requests;
+use self::session::committer::Requests;
 use super::LOG;
 use super::clients::Clients;
 use super::feed::Feed;
@@ -25,6 +22,8 @@ use super::names::{Role, Topic};
 use super::threads::{Thread, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
+
+
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
 const JOIN_LIMIT: Duration = Duration::from_secs(60);

@@ -11,12 +11,12 @@ use regex_lite::Regex;
 
 use super::LOG;
 use super::browse::Reader;
-use super::clients::Clients;
-use super::inspector::Inspector;
-use super::names::{Role, Topic};
-use super::selection::namesakes;
+use super::clients::{Clients, Inspector};
+use super::names::{Role, Topic, namesakes};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
+
+
 
 /// The facts that the searches of a broker have found.
 #[derive(Default)]

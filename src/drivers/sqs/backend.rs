@@ -9,20 +9,14 @@ use futures::future::BoxFuture;
 use super::browse::{self, SHORTEST_LEASE};
 use super::checks::{Checks, check_looking};
 use super::connection::{Connection, Effect};
-use super::creation::{self, CREATE};
-use super::deliveries::Deliveries;
+use super::queue::{self, CREATE, purge, Policy, Queue, Settings};
+use super::deliveries::{Deliveries, Receiver};
 use super::driver::SqsDriver;
 use super::errors::{is_absent, is_denial, is_out_of_reach};
 use super::names::Name;
 use super::publisher::{Features, Publisher};
-use super::purge::purge;
-use super::queue::{Policy, Queue, Settings};
-use super::receiver::Receiver;
-use super::{copy, targets};
-use crate::broker::backend::{
-    Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools,
-    View, Visitor,
-};
+use super::{message, targets};
+use crate::broker::backend::{Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools, View, Visitor};
 use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::facts::BrokerKind;
@@ -30,6 +24,8 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
+
+
 
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
@@ -73,7 +69,7 @@ impl Backend for SqsBackend {
             // The batcher keeps the order of each group, unless a message fails.
             orders_publishes: true,
             max_unconfirmed: 1_000,
-            caveats: copy::caveats,
+            caveats: message::caveats,
             ..BrokerKind::SQS.facts
         }
     }
@@ -143,8 +139,8 @@ impl Backend for SqsBackend {
             }
             targets::refuse_native_name(CREATE, queue)?;
             // If only the longer name of the dead-letter queue is refused, no queue is created.
-            creation::create(&self.connection, &dead_letter_queue(queue)).await?;
-            creation::create(&self.connection, queue).await
+            queue::create(&self.connection, &dead_letter_queue(queue)).await?;
+            queue::create(&self.connection, queue).await
         })
     }
 

@@ -1,23 +1,24 @@
 //! Converts messages to the format of SQS and back.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, BTreeMap};
 use std::time::{Duration, SystemTime};
+use std::fmt;
 
 use aws_sdk_sqs::error::BuildError;
 use aws_sdk_sqs::primitives::Blob;
-use aws_sdk_sqs::types::{
-    Message as SqsMessage, MessageAttributeValue, MessageSystemAttributeName as System,
-};
+use aws_sdk_sqs::types::{Message as SqsMessage, MessageAttributeValue, MessageSystemAttributeName as System};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
-use super::copy::is_own;
 use super::names::Name;
 use super::{Properties, envelope};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::{Body, json};
+use crate::source::{Body, json, DeadLetter};
+use crate::broker::Copying;
+
+
 
 /// The attribute with the id. Without room for it, a header in the properties has this name.
 const ID: &str = "windlass-id";
@@ -269,6 +270,206 @@ fn apply_own_headers(mut message: Message, queue: &str, has_id: bool, sent: &mut
     message.with_headers(headers).with_attempt(attempt)
 }
 
+
+// JOINED: Restores the form in which a message was sent, and decides what a copy leaves out if SQS has no room. Does no I/O.
+// JOINED:
+// JOINED: SQS allows 10 attributes and 1 MiB, which the producer may have used up. Then a copy gives up the additions of
+// JOINED: windlass, and never a part that the producer has set.
+
+/// A message, and those of its headers that are sent as attributes.
+pub(super) type Form = (Message, Attributes);
+
+pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
+    const NEW_ID: &str = "redriven, moved or imported messages get a new deduplication id, so that SQS does \
+                          not drop them as duplicates; no action is needed";
+    const HIDDEN: &str = "some dead letters may be hidden, because SQS may show only the first 10 of each \
+                          message group; redrive or purge the visible ones to reach the rest";
+    match command {
+        _ if !Name::new(queue).is_fifo() => Vec::new(),
+        Copying::Export => vec![HIDDEN],
+        Copying::Redrive => vec![NEW_ID, HIDDEN],
+        Copying::Import | Copying::Move => vec![NEW_ID],
+    }
+}
+
+/// Returns true if the producer has left no attribute for the record of a dead letter.
+pub(super) fn is_full(message: &Message) -> bool {
+    message.metadata::<Properties>().is_some_and(|sent| sent.types.len() >= MAX_ATTRIBUTES)
+}
+
+/// Returns the body as it was sent, and the message without the headers from its envelope.
+pub(super) fn restore(message: &Message) -> (String, Message) {
+    let restored = message.metadata::<Properties>().and_then(|sent| {
+        let text = sent.body.as_ref()?;
+        if read_body(text.clone()) == message.body() {
+            return Some((text.clone(), message.clone()));
+        }
+        let (text, content) = rewrap(text, message)?;
+        let mut headers = message.headers().clone();
+        for (name, value) in content.headers.iter() {
+            if headers.get(name) == Some(value) && !sent.types.contains_key(name) && !is_own(name) {
+                headers.remove(name);
+            }
+        }
+        Some((text, message.clone().with_headers(headers)))
+    });
+    restored.unwrap_or_else(|| (body(message), message.clone()))
+}
+
+/// Returns the envelope with the current body, which an operator can have edited, and its content as it was received.
+fn rewrap(text: &str, message: &Message) -> Option<(String, envelope::Content)> {
+    let opened = [(Body::EventBridge, "detail-type"), (Body::Sns, "TopicArn")];
+    opened.into_iter().find_map(|(option, header)| {
+        let content = envelope::open(text, &option)?;
+        if content.body.as_bytes() == message.body() {
+            return Some((text.to_owned(), content));
+        }
+        // Only the option that has opened the envelope adds this header.
+        message.headers().get(header)?;
+        Some((envelope::refill(text, &option, str::from_utf8(message.body()).ok()?)?, content))
+    })
+}
+
+/// Returns true for a header that only windlass may set.
+pub(super) fn is_own(name: &str) -> bool {
+    name.starts_with("windlass-")
+}
+
+/// Returns the forms of a copy, from the most complete to the shortest.
+///
+/// `needs_origin` is true for a dead letter whose queue does not show where it belongs.
+pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> {
+    let sent = message.metadata::<Properties>();
+    let mut native = Attributes::new();
+    for (name, data_type) in sent.iter().flat_map(|sent| &sent.types) {
+        if let Some(value) = message.headers().get(name) {
+            native.extend(attribute(data_type, value)?.map(|attribute| (name.clone(), attribute)));
+        }
+    }
+    let without = |message: &Message, names: &[&str]| {
+        let mut headers = message.headers().clone();
+        names.iter().filter(|name| !native.contains_key(**name)).for_each(|name| drop(headers.remove(name)));
+        message.clone().with_headers(headers)
+    };
+    let mut bare =
+        without(&without(message, &DeadLetter::HEADERS), &[EARLIER_DELIVERIES, Message::COUNTED_FOR]);
+    if sent.is_some_and(|sent| sent.group.is_some()) {
+        bare = without(&bare, &[GROUP]);
+    }
+    let mut messages = Vec::new();
+    if native.len() < MAX_ATTRIBUTES || needs_origin {
+        let brief = without(message, &[DeadLetter::DETAIL]);
+        let has_id_of_sqs = sent.is_some_and(|sent| sent.message_id.as_deref() == Some(message.id()));
+        messages.extend([message.clone(), brief.clone()]);
+        let brief = if has_id_of_sqs { brief.with_id("") } else { brief };
+        messages.extend(has_id_of_sqs.then(|| brief.clone()));
+        // A cause without its kind is better than none.
+        messages.extend(brief.headers().get(DeadLetter::KIND).map(|_| without(&brief, &[DeadLetter::KIND])));
+    }
+    // Without its mark, a refused dead letter would return to the handler.
+    if DeadLetter::pending(message).is_none() {
+        messages.extend([bare.clone(), bare.with_id("")]);
+    }
+    messages.into_iter().map(|message| make_room(message, native.clone())).collect()
+}
+
+/// Moves attributes into the properties, with their types, if the properties have content and no room.
+fn make_room(message: Message, mut native: Attributes) -> Result<Form> {
+    let is_full = native.len() >= MAX_ATTRIBUTES;
+    if native.len() <= MAX_ATTRIBUTES && (!is_full || properties(&message, &native)?.is_none()) {
+        return Ok((message, native));
+    }
+    let mut names: Vec<_> = native.keys().cloned().collect();
+    names.sort();
+    let moved = names.iter().skip(MAX_ATTRIBUTES - 1).filter_map(|name| native.remove_entry(name));
+    let types: Headers = moved.map(|(name, attribute)| (name, attribute.data_type)).collect();
+    Ok((message.with_header(TYPES, types), native))
+}
+
+
+// JOINED: The parts of a message of SQS that [`Message`](crate::Message) lacks.
+
+/// The system attributes of a message. Received messages have them as [`metadata`](crate::Message::metadata).
+///
+/// Publishing uses only `trace_header`.
+///
+/// ```
+/// use windlass::{Message, sqs};
+///
+/// fn trace(message: &Message) -> Option<&str> {
+///     message.metadata::<sqs::Properties>()?.trace_header.as_deref()
+/// }
+/// ```
+#[derive(Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Properties {
+    /// The `AWSTraceHeader` of X-Ray.
+    pub trace_header: Option<String>,
+    /// The id that SQS has given this message. A copy, such as a redriven message, has another one.
+    pub message_id: Option<String>,
+    /// The deduplication id, on a FIFO queue. A copy has another one, because SQS would drop it otherwise.
+    pub deduplication_id: Option<String>,
+    /// The place of the message in its group, on a FIFO queue.
+    pub sequence_number: Option<u128>,
+    /// The time at which SQS has stored this message or copy.
+    pub sent_at: Option<SystemTime>,
+    /// The `MessageId` of SNS or the `id` of an event, if the [option](crate::source::Body) has opened an envelope.
+    pub envelope_id: Option<String>,
+    /// The data type of each header that was sent as an attribute.
+    pub(super) types: BTreeMap<String, String>,
+    /// The group, if another program has set it.
+    pub(super) group: Option<String>,
+    /// The body as it was sent, if the body of the message does not convert back to it.
+    pub(super) body: Option<String>,
+}
+
+/// Returns the parts that a copy needs beside the body and the headers. `None` if there are none.
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let Properties { trace_header, group, body, types, .. } = message.metadata()?;
+    let texts = [("trace_header", trace_header), ("group", group), ("body", body)];
+    let mut exported: Headers =
+        texts.iter().filter_map(|(name, text)| Some((*name, text.as_deref()?))).collect();
+    if !types.is_empty() {
+        exported.insert("types", Headers::from_iter(types.clone()));
+    }
+    (!exported.is_empty()).then(|| exported.into())
+}
+
+/// Adds the result of [`export`] to a message. Returns `None` if it is malformed.
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::Table(exported) = exported else { return None };
+    let mut sent = Properties::default();
+    for field in exported.iter() {
+        match field {
+            ("trace_header", HeaderValue::Text(text)) => sent.trace_header = Some(text.clone()),
+            ("group", HeaderValue::Text(text)) => sent.group = Some(text.clone()),
+            ("body", HeaderValue::Text(text)) => sent.body = Some(text.clone()),
+            ("types", HeaderValue::Table(types)) => {
+                let types = types.iter().map(|(name, text)| Some((name.into(), text.as_str()?.into())));
+                sent.types = types.collect::<Option<_>>()?;
+            }
+            _ => return None,
+        }
+    }
+    Some(message.with_metadata(sent))
+}
+
+/// Leaves out the body, which is private data.
+impl fmt::Debug for Properties {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Properties")
+            .field("trace_header", &self.trace_header)
+            .field("message_id", &self.message_id)
+            .field("deduplication_id", &self.deduplication_id)
+            .field("sequence_number", &self.sequence_number)
+            .field("sent_at", &self.sent_at)
+            .field("envelope_id", &self.envelope_id)
+            .finish_non_exhaustive()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{
@@ -316,3 +517,16 @@ mod tests {
         assert_eq!(json::read(Message::new(""), properties).unwrap().headers(), message.headers());
     }
 }
+
+
+
+#[test]
+fn a_dead_letter_loses_its_detail_and_then_its_kind_before_its_cause() {
+    let names = [DeadLetter::DETAIL, DeadLetter::KIND, "windlass-cause"];
+    let letter = names.into_iter().fold(Message::new("{}"), |letter, name| letter.with_header(name, "a"));
+    let kept = |(form, _): Form| names.map(|name| form.headers().get(name).is_some());
+    let kept = Vec::from_iter(forms(&letter, false).unwrap().into_iter().map(kept));
+    assert_eq!(kept[..4], [[true; 3], [false, true, true], [false, false, true], [false; 3]]);
+}
+
+

@@ -2,25 +2,32 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use uuid::Uuid;
+use aws_sdk_sqs::types::{MessageSystemAttributeNameForSends as SystemName, MessageSystemAttributeValue as SystemValue, SendMessageBatchRequestEntry as Entry};
+use tokio::sync::Mutex;
 
-use super::connection::{Connection, LIMIT};
-use super::deduplication::Scopes;
-use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, identifier};
+use super::connection::{Connection, LIMIT, Effect};
+use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, identifier, incomplete, size};
 use super::names::Name;
-use super::sender::{Draft, Sender, for_caller};
-use super::{Properties, copy};
+use super::Properties;
 use crate::codec::queue::{is_dead_letter_queue, missing};
-use crate::drivers::shared::publishing::batcher::{Batcher, Item as _};
+use crate::drivers::shared::publishing::batcher::{Batcher, Item as _, Item, Limits, Outlet};
 use crate::drivers::shared::publishing::deduplication::deduplication_id;
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::DeadLetter;
+use super::deliveries::BATCH;
+use super::errors::{is_absent, is_unsent, of_reply};
+use super::queue::Queue;
+use crate::clock::{Clock, SystemClock, after};
+
+
 
 /// The longest delay of a new message.
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
@@ -177,10 +184,10 @@ impl Publisher {
         is_dead: bool,
         deduplication: Option<String>,
     ) -> Result<Message> {
-        let (body, message) = copy::restore(message);
+        let (body, message) = message::restore(message);
         let message = message.into_copy();
         let (mut refusal, mut refused_bytes) = (Error::new(ErrorKind::Invalid, "publish"), usize::MAX);
-        for (form, native) in copy::forms(&message, is_dead && !is_dead_letter_queue(queue))? {
+        for (form, native) in message::forms(&message, is_dead && !is_dead_letter_queue(queue))? {
             let mut draft = Draft { delay, ..self.draft(queue, body.clone(), &form, native, is_dead)? };
             draft.deduplication = deduplication.clone().or(draft.deduplication);
             let bytes = draft.bytes();
@@ -257,3 +264,217 @@ pub(super) fn seconds(duration: Duration) -> i32 {
     let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
     i32::try_from(seconds).unwrap_or(i32::MAX)
 }
+
+// JOINED: Sends the messages for one queue, alone or in a batch.
+
+/// The parts of a request that stores a message.
+#[derive(Clone)]
+pub(super) struct Draft {
+    pub(super) body: String,
+    pub(super) attributes: Attributes,
+    /// `None` stands for the delay of the queue.
+    pub(super) delay: Option<Duration>,
+    pub(super) group: Option<String>,
+    pub(super) deduplication: Option<String>,
+    pub(super) trace: Option<String>,
+    /// True for a FIFO queue. On a standard queue, a group has no order.
+    pub(super) has_order: bool,
+}
+
+impl Draft {
+    pub(super) fn new(queue: &str, body: String, attributes: Attributes) -> Self {
+        let has_order = Name::new(queue).is_fifo();
+        Self { body, attributes, delay: None, group: None, deduplication: None, trace: None, has_order }
+    }
+
+    fn system_attributes(&self) -> Result<Option<HashMap<SystemName, SystemValue>>> {
+        let value = |text| SystemValue::builder().data_type("String").string_value(text).build();
+        let trace = self.trace.as_ref().map(value).transpose().map_err(incomplete)?;
+        Ok(trace.map(|trace| HashMap::from([(SystemName::AwsTraceHeader, trace)])))
+    }
+
+    fn entry(&self, index: usize) -> Result<Entry> {
+        Entry::builder()
+            .id(index.to_string())
+            .message_body(&self.body)
+            .set_message_attributes(Some(self.attributes.clone()))
+            .set_message_system_attributes(self.system_attributes()?)
+            .set_delay_seconds(self.delay.map(seconds))
+            .set_message_group_id(self.group.clone())
+            .set_message_deduplication_id(self.deduplication.clone())
+            .build()
+            .map_err(incomplete)
+    }
+}
+
+impl Item for Draft {
+    fn bytes(&self) -> usize {
+        size(&self.body, &self.attributes)
+    }
+
+    fn group(&self) -> Option<&str> {
+        self.group.as_deref().filter(|_| self.has_order)
+    }
+}
+
+pub(super) struct Sender {
+    connection: Arc<Connection>,
+    queue: String,
+    limit: Duration,
+    /// True from a request that could not connect until SQS replies again.
+    is_unreachable: AtomicBool,
+}
+
+impl Sender {
+    pub(super) fn new(connection: Arc<Connection>, queue: &str, limit: Duration) -> Self {
+        Self { connection, queue: queue.to_owned(), limit, is_unreachable: AtomicBool::new(false) }
+    }
+
+    async fn send_one(&self, url: &str, draft: &Draft) -> Result<()> {
+        let system = draft.system_attributes()?;
+        let sent = self.connection.call("publish", &self.queue, Effect::Stores(self.limit), |client| {
+            client
+                .send_message()
+                .queue_url(url)
+                .message_body(&draft.body)
+                .set_message_attributes(Some(draft.attributes.clone()))
+                .set_message_system_attributes(system.clone())
+                .set_delay_seconds(draft.delay.map(seconds))
+                .set_message_group_id(draft.group.clone())
+                .set_message_deduplication_id(draft.deduplication.clone())
+                .send()
+        });
+        sent.await?.message_id.map(drop).ok_or_else(no_id)
+    }
+
+    async fn send_batch(&self, url: &str, drafts: &[Draft]) -> Result<Vec<Result<()>>> {
+        let entries: Vec<_> =
+            drafts.iter().enumerate().map(|(index, draft)| draft.entry(index)).collect::<Result<_>>()?;
+        let tries = AtomicUsize::new(0);
+        let reply = self.connection.call("publish", &self.queue, Effect::Stores(self.limit), |client| {
+            tries.fetch_add(1, Ordering::Relaxed);
+            client.send_message_batch().queue_url(url).set_entries(Some(entries.clone())).send()
+        });
+        let (reply, mut results) = (reply.await?, Vec::with_capacity(drafts.len()));
+        let is_stored = |index: usize| reply.successful.iter().any(|stored| stored.id == entries[index].id);
+        for (index, draft) in drafts.iter().enumerate() {
+            let Some(failed) = reply.failed.iter().find(|failed| failed.id == entries[index].id) else {
+                results.push(if is_stored(index) { Ok(()) } else { Err(no_id()) });
+                continue;
+            };
+            let is_overtaken = draft.group().is_some()
+                && (index..drafts.len()).any(|later| drafts[later].group == draft.group && is_stored(later));
+            let result = if is_overtaken {
+                // Repeating it would change the order without the knowledge of the caller.
+                let (status, code) = (if failed.sender_fault { 400 } else { 500 }, Some(failed.code()));
+                Err(of_reply("publish", &self.queue, status, code, failed.message()))
+            } else {
+                // Alone, the message is repeated after throttling, or gets the exact error.
+                Box::pin(self.send_one(url, draft)).await
+            };
+            results.push(result.map_err(|error| {
+                // An earlier try of the batch may have stored the message.
+                let is_unknown = tries.load(Ordering::Relaxed) > 1 && error.kind() != ErrorKind::Invalid;
+                if is_unknown { Error::new(ErrorKind::Other, "publish").with_source(error) } else { error }
+            }));
+        }
+        Ok(results)
+    }
+}
+
+/// Returns the error that the caller of a publish gets.
+pub(super) fn for_caller(error: Error) -> Error {
+    match error.kind() {
+        _ if is_absent(&error) => Error::new(ErrorKind::Unroutable, "publish"),
+        // The queue may exist, so a message must not be given up as unroutable.
+        ErrorKind::NotFound => Error::new(ErrorKind::Refused, "publish")
+            .with_message(error.message().unwrap_or_default())
+            .with_transient(false),
+        _ => error,
+    }
+}
+
+fn no_id() -> Error {
+    Error::new(ErrorKind::Other, "publish").with_message(
+        "the SQS response has no message id, so the \
+                                                          message may not have been stored",
+    )
+}
+
+impl Outlet for Sender {
+    type Item = Draft;
+    /// The URL of the queue.
+    type Link = String;
+
+    /// SQS takes 1 MiB, but servers that imitate it may take only 256 KiB. Each batch needs an HTTP connection.
+    const LIMITS: Limits = Limits { messages: BATCH, bytes: 256 << 10, batches: 100, first_capacity: 50 };
+
+    async fn connect(&self) -> Result<String> {
+        // A batch that is in flight when its time ends has an unknown outcome, so none leaves during a known outage.
+        if self.is_unreachable.load(Ordering::Relaxed) {
+            Box::pin(self.connection.ping("connect")).await?;
+            self.is_unreachable.store(false, Ordering::Relaxed);
+        }
+        self.connection.url("publish", &self.queue).await
+    }
+
+    async fn send(&self, url: &String, drafts: &[Draft]) -> Result<Vec<Result<()>>> {
+        let results = match drafts {
+            [draft] => self.send_one(url, draft).await.map(|()| vec![Ok(())]),
+            _ => self.send_batch(url, drafts).await,
+        };
+        self.is_unreachable.fetch_or(results.as_ref().is_err_and(is_unsent), Ordering::Relaxed);
+        results
+    }
+
+    fn is_unsent(error: &Error) -> bool {
+        is_unsent(error)
+    }
+
+    fn may_concern_some(error: &Error, _: &[Draft]) -> bool {
+        matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Unsupported)
+    }
+}
+
+
+
+
+// JOINED: Refuses `publish_once` where SQS would not compare its key with those of all other messages.
+// JOINED:
+// JOINED: In high throughput mode, a FIFO queue [compares keys](https://github.com/localstack/localstack/pull/10274) only within a
+// JOINED: message group.
+
+const OPERATION: &str = "publish once";
+
+/// The time for which the setting of a queue is reused. Each request costs as much as a publish.
+const VALID: Duration = Duration::from_secs(60);
+
+/// The queues that deduplicate across groups, each with the end of that knowledge.
+///
+/// The lock is fair, so that messages keep their order while one of them asks.
+#[derive(Default)]
+pub(super) struct Scopes(Mutex<HashMap<String, Instant>>);
+
+impl Scopes {
+    /// Returns an error if a key would count only within its group. A role that may not read the setting passes.
+    pub(super) async fn check(&self, connection: &Arc<Connection>, queue: &str) -> Result<()> {
+        let mut checked = self.0.lock().await;
+        checked.retain(|_, end| SystemClock.now() < *end);
+        if checked.contains_key(queue) {
+            return Ok(());
+        }
+        if Queue::find(connection, OPERATION, queue).await?.settings().await?.deduplicates_by_group {
+            let text = "the queue deduplicates only within a message group, so the same key could be published \
+                        once for each group; set its `DeduplicationScope` to `queue`, or call `publish` with \
+                        the `MessageDeduplicationId` header if that is enough";
+            return Err(Error::new(ErrorKind::Unsupported, OPERATION)
+                .with_message(text)
+                .with_context("queue", queue));
+        }
+        checked.insert(queue.to_owned(), after(SystemClock.now(), VALID));
+        Ok(())
+    }
+}
+
+
+

@@ -11,7 +11,9 @@ use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{ClientContext, bindings as rd};
 
-use super::requests::{Owned, Queue};
+use super::{Owned, Queue};
+
+
 
 /// The levels in the order of their numbers, without the last one.
 const LEVELS: [Level; 7] =

@@ -14,17 +14,21 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::oneshot;
 
-use super::rebalance::{Consumer, Group};
+use super::{Consumer, Group};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Ownership};
-use crate::drivers::kafka::inspector::Inspector;
+use crate::drivers::kafka::clients::Inspector;
 use crate::drivers::kafka::native::commits::write_as_member;
 use crate::drivers::kafka::options::RENEWAL_INTERVAL;
 use crate::drivers::kafka::threads::panicked;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+
+
+
 
 /// The time between warnings while commits fail. They do so in each rebalance, so the first failure gets none.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -33,18 +37,18 @@ type Waiter = oneshot::Sender<Result<()>>;
 
 /// The callers that wait for the next commit.
 #[derive(Default)]
-pub(super) struct Requests {
+pub(in crate::drivers::kafka::member) struct Requests {
     waiters: Mutex<Vec<Waiter>>,
     changed: Condvar,
     /// The start of the first commit that has not succeeded yet.
     pending_since: Mutex<Option<Instant>>,
     /// The error of the last commit.
-    pub(super) failure: Mutex<Option<Error>>,
+    pub(in crate::drivers::kafka::member) failure: Mutex<Option<Error>>,
 }
 
 impl Requests {
     /// Starts a commit now, and returns its result.
-    pub(super) fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
+    pub(in crate::drivers::kafka::member) fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
         let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
         waiters.retain(|waiter| !waiter.is_closed());
         waiters.push(waiter);
@@ -53,7 +57,7 @@ impl Requests {
     }
 
     /// Returns the time for which the member has waited for the coordinator to reply.
-    pub(super) fn age(&self) -> Duration {
+    pub(in crate::drivers::kafka::member) fn age(&self) -> Duration {
         self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
     }
 
@@ -66,7 +70,7 @@ impl Requests {
 }
 
 /// Commits at intervals and on request, until the member `has_ended`.
-pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
+pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     let (group, options) = (&consumer.context().inner, &consumer.context().cluster.options);
     let mut renew_at = after(SystemClock.now(), RENEWAL_INTERVAL);
     loop {
@@ -96,7 +100,7 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     }
 }
 
-pub(super) struct Committer {
+pub(in crate::drivers::kafka::member) struct Committer {
     /// The longest metadata to send, and the longest that the broker has accepted.
     limit: usize,
     accepted: usize,
@@ -111,12 +115,12 @@ struct Change<'a> {
 }
 
 impl Committer {
-    pub(super) fn new() -> Self {
+    pub(in crate::drivers::kafka::member) fn new() -> Self {
         Self { limit: LONGEST_TEXT, accepted: 0, warn_at: None }
     }
 
     /// Commits the partitions that have changed. Blocks, and can do so until a coordinator that has died is replaced.
-    pub(super) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
+    pub(in crate::drivers::kafka::member) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
         let group @ Group { shared, .. } = &consumer.context().inner;
         identify_before_renewal(group, feeds);
         shared.commits.pending_since.lock().get_or_insert(SystemClock.now());

@@ -9,14 +9,18 @@ use std::time::Duration;
 use rdkafka::consumer::Consumer as _;
 use tokio_util::sync::CancellationToken;
 
-use super::rebalance::{Consumer, Group};
+use super::{Consumer, Group};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::connection::Context;
 use crate::drivers::kafka::threads::{TICK, pause};
 use crate::error::Escaped;
 
+
+
+
+
 /// Suspends the feeds of a member while it has no session, until it has `ended`. The session resumes them.
-pub(super) fn run(consumer: &Consumer, ended: &CancellationToken) {
+pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, ended: &CancellationToken) {
     let context = &**consumer.context();
     let shared = &context.inner.shared;
     while !ended.is_cancelled() {

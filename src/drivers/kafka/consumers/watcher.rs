@@ -1,28 +1,32 @@
 //! Looks at the topics of all sources, on one thread: finds the faults and stalls of feeds, and retries that no member reads.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::clients::Clients;
-use super::feed::Feed;
-use super::inspector::Inspector;
-use super::retries::{Retries, Survey};
-use super::stalls::Stalls;
-use super::threads::Thread;
-use super::{LOG, corruption};
+use crate::drivers::kafka::clients::{Clients, Inspector, ByPartition};
+use crate::drivers::kafka::feed::Feed;
+use super::{Retries, Survey};
+use crate::drivers::kafka::threads::Thread;
+use crate::drivers::kafka::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
+
+
+
+
 
 /// The time between two looks at the feeds, and between two at the retries.
 const FEED_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A running watcher. Dropping this ends it.
-pub(super) struct Watcher {
+pub(in crate::drivers::kafka) struct Watcher {
     subjects: Arc<Subjects>,
     thread: Thread,
 }
@@ -36,7 +40,7 @@ struct Subjects {
 
 impl Watcher {
     /// Returns the watcher of a broker, and starts it if necessary.
-    pub(super) fn get(clients: &Arc<Clients>) -> Result<Arc<Self>> {
+    pub(in crate::drivers::kafka) fn get(clients: &Arc<Clients>) -> Result<Arc<Self>> {
         let mut slot = clients.watcher.lock();
         if let Some(watcher) = slot.upgrade().filter(|watcher| !watcher.thread.has_ended()) {
             return Ok(watcher);
@@ -49,17 +53,17 @@ impl Watcher {
         Ok(watcher)
     }
 
-    pub(super) fn watch_feed(&self, feed: &Arc<Feed>) {
+    pub(in crate::drivers::kafka) fn watch_feed(&self, feed: &Arc<Feed>) {
         self.subjects.feeds.lock().push(Arc::downgrade(feed));
     }
 
-    pub(super) fn watch_retries(&self, retries: &Arc<Retries>) {
+    pub(in crate::drivers::kafka) fn watch_retries(&self, retries: &Arc<Retries>) {
         self.subjects.new_retries.lock().push(Arc::downgrade(retries));
         self.expect_retries();
     }
 
     /// Looks at the retries now.
-    pub(super) fn expect_retries(&self) {
+    pub(in crate::drivers::kafka) fn expect_retries(&self) {
         self.subjects.expects_retries.store(true, SeqCst);
         self.thread.wake();
     }
@@ -131,3 +135,63 @@ fn survey(inspector: Inspector<'_>, surveys: &mut Vec<(Weak<Retries>, Survey)>) 
     }
     result
 }
+
+// JOINED: Finds partitions that have records, but deliver none. The client reports neither an open transaction nor a missing
+// JOINED: leader as an error.
+
+/// The time between two searches, and that for which a partition must stand still.
+const INTERVAL: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub(in crate::drivers::kafka) struct Stalls {
+    search_at: Option<Instant>,
+    /// The time since which each group has awaited an offset that exists, by group, topic, partition and offset.
+    since: HashMap<(String, String, i32, i64), Instant>,
+}
+
+impl Stalls {
+    /// Sets [`Feed::withheld`] if a search is due. Blocks.
+    pub(in crate::drivers::kafka) fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
+        let now = SystemClock.now();
+        if now < *self.search_at.get_or_insert(after(now, INTERVAL)) {
+            return Ok(());
+        }
+        self.search_at = Some(after(now, INTERVAL));
+        let awaited: Vec<_> = feeds.iter().map(|feed| feed.awaited_offsets()).collect();
+        let ids: Vec<Vec<_>> = awaited.iter().map(|offsets| offsets.keys().copied().collect()).collect();
+        // One request shows that most partitions are at their end. It fails if any of them has no leader.
+        let all: Vec<_> = feeds.iter().zip(&ids).map(|(feed, ids)| (&feed.topic, &ids[..])).collect();
+        let (ends, mut since) = (inspector.ends(&all).ok(), HashMap::new());
+        for (feed, mut offsets) in feeds.iter().zip(awaited) {
+            let topic = &feed.topic;
+            let ends = ends.as_ref().and_then(|ends| ends.get(&topic.name));
+            offsets.retain(|id, offset| ends.and_then(|ends| ends.get(id)).is_none_or(|end| *offset < *end));
+            let mut withheld = Vec::new();
+            for (id, offset) in confirm(inspector, feed, offsets)? {
+                let key = (topic.group.clone(), topic.name.clone(), id, offset);
+                let first = self.since.get(&key).copied().unwrap_or(now);
+                withheld.extend((after(first, LIMIT) <= now).then_some(id));
+                since.insert(key, first);
+            }
+            *feed.withheld.lock() = withheld;
+        }
+        self.since = since;
+        Ok(())
+    }
+}
+
+/// Keeps the partitions that have no leader, or records from their offset on.
+fn confirm(inspector: Inspector<'_>, feed: &Feed, mut offsets: ByPartition<i64>) -> Result<ByPartition<i64>> {
+    if offsets.is_empty() || feed.fault().is_some() {
+        return Ok(ByPartition::new());
+    }
+    let (mut led, _) = inspector.led_partitions(&feed.topic)?;
+    led.retain(|id| offsets.contains_key(id));
+    let stored = inspector.stored(&feed.topic, &led)?;
+    offsets.retain(|id, offset| stored.get(id).is_none_or(|stored| stored.start.max(*offset) < stored.end));
+    Ok(offsets)
+}
+
+
+
