@@ -17,20 +17,20 @@ mod deliveries;
 mod driver;
 mod envelope;
 mod errors;
+mod fifo_dead_letters;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod http;
 mod message;
 mod names;
 mod options;
-mod fifo_dead_letters;
 mod origins;
 mod publisher;
 mod queue;
 mod targets;
 
-pub use self::options::Sqs;
-pub(crate) use self::options::connect;
 pub use self::message::Properties;
 #[cfg(feature = "json")]
 pub(crate) use self::message::{export, import};
+pub use self::options::Sqs;
+pub(crate) use self::options::connect;

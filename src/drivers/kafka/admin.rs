@@ -12,14 +12,11 @@ use super::LOG;
 use super::connection::{Cluster, Context};
 use super::copies::{CLASSES, LONGEST_DELAY};
 use super::errors::Request;
-use super::names::{Role, Topic};
+use super::names::Role;
 use super::options::{REQUEST_LIMIT, Sasl};
 use super::threads::{TICK, Thread, end_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
-use super::clients::Clients;
-
-
 
 pub(super) const MAX_BYTES: &str = "max.message.bytes";
 
@@ -31,6 +28,31 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time limit for reading settings that a caller can do without. Some compatible brokers never send them.
 pub(super) const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
+
+/// The preferred size limit, unless the main topic needs more.
+const ROOM: i64 = 8 << 20;
+
+const WEEK_MS: i64 = LONGEST_DELAY.as_millis() as i64;
+const MONTH_MS: i64 = 30 * 86_400_000;
+const UNLIMITED: i64 = -1;
+
+const RETENTION_MS: &str = "retention.ms";
+const RETENTION_BYTES: &str = "retention.bytes";
+
+const NO_ROOM: &str = "records near the size limit cannot be dead-lettered or stored for a retry, because \
+     windlass's headers would take them over the cluster's size limit; lower the main topic's \
+     `max.message.bytes` by 20%";
+const SHORT_RETENTION: &str = "Kafka may delete pending retries, because the cluster does not allow a \
+     `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below the \
+     topic's actual retention";
+const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
+    cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
+    outage";
+
+pub(super) const MIN_IN_SYNC: &str = "min.insync.replicas";
+
+/// The fewest replicas that can do without one broker, and still store each record twice before it is confirmed.
+const SAFE: i64 = 3;
 
 type Client = AdminClient<Context<()>>;
 
@@ -219,30 +241,6 @@ fn outcome(results: KafkaResult<Vec<TopicResult>>) -> KafkaResult<()> {
     failed.map_or(Ok(()), |(_, code)| Err(KafkaError::AdminOp(code)))
 }
 
-// JOINED: Chooses the size limit and the retention of a new retry or dead-letter topic. Does no I/O.
-// JOINED:
-// JOINED: A cluster's policy can cap both. No request reveals the caps, so the only way to find them is to try.
-
-/// The preferred size limit, unless the main topic needs more.
-const ROOM: i64 = 8 << 20;
-
-const WEEK_MS: i64 = LONGEST_DELAY.as_millis() as i64;
-const MONTH_MS: i64 = 30 * 86_400_000;
-const UNLIMITED: i64 = -1;
-
-const RETENTION_MS: &str = "retention.ms";
-const RETENTION_BYTES: &str = "retention.bytes";
-
-const NO_ROOM: &str = "records near the size limit cannot be dead-lettered or stored for a retry, because \
-     windlass's headers would take them over the cluster's size limit; lower the main topic's \
-     `max.message.bytes` by 20%";
-const SHORT_RETENTION: &str = "Kafka may delete pending retries, because the cluster does not allow a \
-     `retention.ms` of 30 days for the retry topic; keep retry delays and consumer downtime well below the \
-     topic's actual retention";
-const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topic fills up, because the \
-    cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
-    outage";
-
 /// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Capacity {
@@ -311,19 +309,6 @@ fn retentions(main: &Settings) -> Vec<(Option<i64>, Option<i64>)> {
     ages.into_iter().flat_map(|age| sizes.map(|size| (age, size))).collect()
 }
 
-
-
-
-// JOINED: Chooses how many brokers keep the records of a new topic, and finds out how many keep those of an existing one.
-// JOINED:
-// JOINED: By default, Kafka gives a new topic one replica, and confirms a record that only the leader has. A retry or a dead letter
-// JOINED: is the only record of its message that a group will still read, so its topic needs no fewer replicas than the main one.
-
-pub(super) const MIN_IN_SYNC: &str = "min.insync.replicas";
-
-/// The fewest replicas that can do without one broker, and still store each record twice before it is confirmed.
-const SAFE: i64 = 3;
-
 /// The replication of one attempt to create a topic. `None` stands for the default of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Replication {
@@ -361,44 +346,6 @@ pub(super) struct Replicas {
     /// The number of brokers that are up.
     pub(super) brokers: usize,
 }
-
-impl Replicas {
-    /// Returns `None` if the cluster does not reply at the first try. The callers can do without the result.
-    pub(super) async fn of(clients: &Arc<Clients>, topic: &Topic) -> Option<Self> {
-        let asked = topic.clone();
-        let found =
-            clients.inspect("read replicas", move |inspector| inspector.once().replicas(&asked)).await;
-        found
-            .inspect_err(|error| {
-                tracing::debug!(target: LOG, topic = topic.name, error = %Escaped(Chain(error)), "cannot count the replicas");
-            })
-            .ok()
-    }
-}
-
-/// Warns if the loss of one broker would take records of `main` along, or if a topic for copies is less safe than `main`.
-pub(super) async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic]) {
-    let Some(Replicas { count, brokers: 2.. }) = Replicas::of(clients, main).await else { return };
-    if count == 1 {
-        tracing::warn!(
-            target: LOG, topic = main.name,
-            "the topic has only one replica, so losing one broker can lose its records; add replicas with \
-             `kafka-reassign-partitions`"
-        );
-    }
-    for topic in copies {
-        if Replicas::of(clients, topic).await.is_some_and(|own| own.count < count) {
-            tracing::warn!(
-                target: LOG, topic = topic.name, wanted = count,
-                "the retry or dead-letter topic has fewer replicas than the main topic, so a broker failure \
-                 is more likely to lose its records; add replicas with `kafka-reassign-partitions`"
-            );
-        }
-    }
-}
-
-
-
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! The methods of [`Broker`].
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,13 +12,17 @@ use super::browse::{Reader, scan};
 use super::checks::{is_missing, unless_missing};
 use super::clients::Clients;
 use super::connection::Cluster;
+use super::consumers::Consumers;
 use super::driver::KafkaDriver;
 use super::lifecycle::Lifecycle;
-use super::message::{Outgoing, caveats, Record};
-use super::names::{Names, Role, Topics, topic_of, Selection};
+use super::message::{Outgoing, Record, caveats};
+use super::names::{Names, Role, Selection, Topics, topic_of};
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
-use crate::broker::backend::{Backend, BrokerFacts, Estimates, Part, Presence, Publish, Purpose, Retries, Survey, Tools, Totals, View, Visitor};
+use crate::broker::backend::{
+    Backend, BrokerFacts, Estimates, Part, Presence, Publish, Purpose, Retries, Survey, Tools, Totals, View,
+    Visitor,
+};
 use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -29,13 +33,12 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions, describe};
 
-
-
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
 const NAMESAKE_LIMIT: Duration = Duration::from_secs(1);
 
 struct Kafka {
     clients: Arc<Clients>,
+    consumers: Arc<Consumers>,
     timestamps: Timestamps,
     /// The names of dead-letter queues that have been compared with the topics.
     compared: Mutex<HashSet<String>>,
@@ -49,7 +52,13 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     }
     clients.cluster.dialer.start(|| clients.publisher.connect()).await?;
     let (timestamps, compared, subscriptions) = Default::default();
-    Ok(Broker::new(Kafka { clients, timestamps, compared, subscriptions }))
+    Ok(Broker::new(Kafka {
+        consumers: Consumers::new(&clients),
+        clients,
+        timestamps,
+        compared,
+        subscriptions,
+    }))
 }
 
 impl Kafka {
@@ -61,10 +70,15 @@ impl Kafka {
         Lifecycle { clients: &self.clients }
     }
 
+    /// Returns the queues that a name, a list or a pattern stands for now.
+    async fn queues(&self, name: &str, options: &SourceOptions) -> Result<BTreeSet<String>> {
+        self.consumers.patterns.select(&self.clients, &Selection::read(name)?, options).await
+    }
+
     /// Returns the topics of each queue that a name stands for.
     async fn select(&self, View { queue, options }: View<'_>) -> Result<Vec<Topics>> {
         self.warn_of_namesake(queue).await;
-        let queues = self.clients.select(&Selection::read(queue)?, options).await?;
+        let queues = self.queues(queue, options).await?;
         queues.iter().map(|queue| self.names().topics(queue, options)).collect()
     }
 
@@ -170,7 +184,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             self.warn_of_namesake(queue).await;
             let source =
-                open_source(Box::pin(KafkaDriver::join(&self.clients, queue, options)).await?).await?;
+                open_source(Box::pin(KafkaDriver::join(&self.consumers, queue, options)).await?).await?;
             // `Broker` sees only the group of the options, which replaces that of the URL.
             if let (None, Some(group)) = (&options.group, &self.names().group) {
                 describe(&*source, |state| state.set_group(group));
@@ -216,7 +230,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             self.check_queue_name(queue).await?;
             self.warn_of_namesake(queue).await;
-            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+            for queue in self.queues(queue, &SourceOptions::default()).await? {
                 self.lifecycle().create(&queue).await?;
             }
             Ok(())
@@ -231,7 +245,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             BrokerKind::KAFKA.keying.check_creation(queue, max_per_key)?;
             self.check_queue_name(queue).await?;
-            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+            for queue in self.queues(queue, &SourceOptions::default()).await? {
                 self.lifecycle().create_keyed(&queue).await?;
             }
             Ok(Some(1))

@@ -4,9 +4,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
@@ -14,11 +13,11 @@ use tokio::sync::mpsc;
 
 use super::cached::Cached;
 use super::checkpoint::Checkpoint;
-use super::clients::{Clients, ByPartition, Inspector, Plain, Progress, list};
+use super::clients::{Clients, Inspector, Plain, Progress, TURN_LIMIT, list};
 use super::connection::partitions;
 use super::errors::Request;
-use super::message::{Incoming, read, Record};
-use super::names::{Role, Topic};
+use super::message::{Incoming, Record, read};
+use super::names::{ByPartition, Role, Topic};
 use super::options::REQUEST_LIMIT;
 use super::packed::Packed;
 use super::signals::BadBatch;
@@ -27,11 +26,6 @@ use crate::broker::backend::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
-
-
-
-/// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
-const TURN_LIMIT: Duration = Duration::from_secs(2);
 
 /// The time limit for finding out if one batch can be read. Other partitions may wait for the result.
 const PROBE_LIMIT: Duration = Duration::from_secs(4);
@@ -44,39 +38,6 @@ type Remaining = BTreeMap<i64, Option<SystemTime>>;
 
 /// A partition with the offset and the meaning of its next record, or with `None` at its end.
 type Next = (i32, Option<(i64, Incoming)>);
-
-/// The consumer that tasks use in turn.
-#[derive(Default)]
-pub(super) struct Readers {
-    shared: Cached<Plain>,
-    taken_at: Mutex<Option<Instant>>,
-}
-
-struct Turn<'a>(&'a Readers);
-
-impl Readers {
-    /// Returns `None` if another task needs the consumer for long.
-    fn wait_for_turn(&self) -> Option<Turn<'_>> {
-        loop {
-            let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
-            match *taken_at {
-                Some(since) if after(since, TURN_LIMIT) <= now => return None,
-                Some(_) => drop(taken_at),
-                None => {
-                    *taken_at = Some(now);
-                    return Some(Turn(self));
-                }
-            }
-            std::thread::park_timeout(TICK / 50);
-        }
-    }
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        *self.0.taken_at.lock() = None;
-    }
-}
 
 /// Passes the unfinished messages of a topic to `visitor`.
 pub(super) async fn scan(clients: &Arc<Clients>, topic: &Topic, visitor: &mut Visitor<'_>) -> Result<()> {

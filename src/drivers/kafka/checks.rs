@@ -10,10 +10,11 @@ use rdkafka::producer::Producer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{MAX_BYTES, SETTINGS_LIMIT, Settings, warn_of_replicas};
+use super::admin::{MAX_BYTES, Replicas, SETTINGS_LIMIT, Settings};
 use super::browse::Reader;
 use super::clients::{Clients, Inspector};
 use super::connection::{partitions, persist};
+use super::consumers::Consumers;
 use super::copies::LONGEST_DELAY;
 use super::destinations::Destinations;
 use super::errors::{CREATION_FIX, Request};
@@ -23,8 +24,6 @@ use super::publisher::{Client, enqueue};
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-
 
 const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
     `SourceOptions::with_dead_letter_broker`";
@@ -70,9 +69,10 @@ pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
 ///
 /// A source can do without the topic for retries, so the result has its errors.
 pub(super) async fn inspect(
-    clients: &Arc<Clients>,
+    consumers: &Consumers,
     destinations: &Destinations,
 ) -> Result<Option<RetryRights>> {
+    let clients = &consumers.clients;
     let Destinations { topics, elsewhere, .. } = destinations;
     let retries = async {
         let Topics::Queue { retries, .. } = topics else { return None };
@@ -93,7 +93,7 @@ pub(super) async fn inspect(
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
         check_settings(clients, destinations, rights.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;
-        find_session_timeouts(clients, topics).await?;
+        find_session_timeouts(consumers, topics).await?;
         return Ok(rights);
     };
     if !is_missing(first) {
@@ -195,7 +195,10 @@ fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
 }
 
 /// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default applies.
-async fn find_session_timeouts(clients: &Clients, topics: &Topics) -> Result<()> {
+async fn find_session_timeouts(
+    Consumers { clients, members, .. }: &Consumers,
+    topics: &Topics,
+) -> Result<()> {
     if clients.cluster.options.has_classic_protocol() {
         return Ok(());
     }
@@ -204,7 +207,7 @@ async fn find_session_timeouts(clients: &Clients, topics: &Topics) -> Result<()>
         if let Some(timeout) =
             within(&SystemClock, SETTINGS_LIMIT, admin.session_timeout(group)).await.flatten()
         {
-            clients.members.set_session_timeout(group, timeout);
+            members.set_session_timeout(group, timeout);
         }
     }
     Ok(())
@@ -256,6 +259,27 @@ async fn check_settings(
         }
     }
     Ok(())
+}
+
+/// Warns if the loss of one broker would take records of `main` along, or if a topic for copies is less safe than `main`.
+async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic]) {
+    let Some(Replicas { count, brokers: 2.. }) = clients.replicas(main).await else { return };
+    if count == 1 {
+        tracing::warn!(
+            target: LOG, topic = main.name,
+            "the topic has only one replica, so losing one broker can lose its records; add replicas with \
+             `kafka-reassign-partitions`"
+        );
+    }
+    for topic in copies {
+        if clients.replicas(topic).await.is_some_and(|own| own.count < count) {
+            tracing::warn!(
+                target: LOG, topic = topic.name, wanted = count,
+                "the retry or dead-letter topic has fewer replicas than the main topic, so a broker failure \
+                 is more likely to lose its records; add replicas with `kafka-reassign-partitions`"
+            );
+        }
+    }
 }
 
 /// Returns `retention.ms` or `retention.bytes`, if the topic deletes records at that limit.

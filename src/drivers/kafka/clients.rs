@@ -9,47 +9,44 @@
 //! - The **inspector** answers all questions about topics and offsets. With it, the `watcher` finds out which topic an error means, and when a
 //!   group for retries needs a member.
 
-use std::collections::{BTreeSet, HashSet, BTreeMap};
-use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio_util::task::AbortOnDropHandle;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::admin::{Admin, Replicas};
-use super::browse::Readers;
-use super::cached::{Cached, LINGER, Borrowed};
-use super::connection::{Cluster, Change, Context, partitions, persist};
-use super::copies::Copies;
-use super::fetcher::Fetchers;
-use super::member::Members;
-use super::patterns::{self, Patterns};
-use super::publisher::{Client, Producer};
-use super::names::{Selection, Role, marker_of, Topic};
-use super::consumers::watcher::Watcher;
-use crate::clock::{Clock, SystemClock, after};
-use crate::error::{Result, ErrorKind};
-use crate::source::SourceOptions;
 use super::LOG;
+use super::admin::{Admin, Replicas};
+use super::cached::{Borrowed, Cached, LINGER};
 use super::checkpoint::{Checkpoint, LONGEST_TEXT};
+use super::connection::{Change, Cluster, Context, partitions, persist};
+use super::copies::Copies;
 use super::errors::Request;
 use super::feed::Feed;
+use super::names::{ByPartition, Role, Topic, marker_of};
 use super::native::commits::{self, Commit, Replies};
 use super::native::{Patience, topic_ids};
 use super::options::Start;
+use super::publisher::{Client, Producer};
 use super::threads::TICK;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 
+/// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
+pub(super) const TURN_LIMIT: Duration = Duration::from_secs(2);
 
+/// The time limit of a request that is not repeated, and the shortest one of a request about a group.
+const ONE_TRY: Duration = Duration::from_secs(4);
 
-
-
-
+/// The time limit for the ids of topics. A commit waits for them.
+const ID_LIMIT: Duration = Duration::from_secs(1);
 
 /// Each client connects at its first use, and all but the two producers end when they are no longer used.
 pub(super) struct Clients {
@@ -60,10 +57,6 @@ pub(super) struct Clients {
     /// The producer that checks permissions.
     pub(super) prober: Cached<Client>,
     pub(super) readers: Readers,
-    pub(super) members: Members,
-    pub(super) fetchers: Fetchers,
-    pub(super) watcher: Mutex<Weak<Watcher>>,
-    pub(super) patterns: Patterns,
     pub(super) keyed: KeyedTopics,
     /// The client, and the task that keeps it for a while.
     admin: tokio::sync::Mutex<(Weak<Admin>, Option<AbortOnDropHandle<()>>)>,
@@ -79,10 +72,6 @@ impl Clients {
             inspector: Cached::default(),
             prober: Cached::default(),
             readers: Readers::default(),
-            members: Members::default(),
-            fetchers: Fetchers::default(),
-            watcher: Mutex::default(),
-            patterns: Patterns::default(),
             keyed: KeyedTopics::default(),
             admin: tokio::sync::Mutex::default(),
         })
@@ -98,16 +87,36 @@ impl Clients {
         self.cluster.threads.call(move |stop| task(Inspector::new(&clients, operation, stop))).await
     }
 
-    /// Returns the queues that a name stands for now.
-    pub(super) async fn select(
-        self: &Arc<Self>,
-        selection: &Selection,
-        options: &SourceOptions,
-    ) -> Result<BTreeSet<String>> {
-        match selection {
-            Selection::List(queues) => Ok(queues.clone()),
-            Selection::Pattern(pattern) => patterns::find(self, pattern, options).await,
+    /// Returns true if the topic is known to be a keyed queue.
+    pub(super) async fn is_keyed(&self, topic: &str) -> Result<bool> {
+        if self.keyed.0.lock().contains(topic) {
+            return Ok(true);
         }
+        let marker = marker_of(topic);
+        match self.publisher.look_up(&marker, Role::Main).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            // Kafka refuses whether or not the marker exists, and most topics have none.
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                tracing::info!(
+                    target: LOG, topic, marker,
+                    "the topic is treated as a plain queue; if it is a keyed one, grant `Describe` on its marker topic"
+                );
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Counts the replicas of a topic. Returns `None` if the cluster does not reply at the first try. The callers can do without the result.
+    pub(super) async fn replicas(self: &Arc<Self>, topic: &Topic) -> Option<Replicas> {
+        let asked = topic.clone();
+        let found = self.inspect("read replicas", move |inspector| inspector.once().replicas(&asked)).await;
+        found
+            .inspect_err(|error| {
+                tracing::debug!(target: LOG, topic = topic.name, error = %Escaped(Chain(error)), "cannot count the replicas");
+            })
+            .ok()
     }
 
     pub(super) async fn admin(&self) -> Result<Arc<Admin>> {
@@ -135,10 +144,38 @@ impl Clients {
     }
 }
 
-// JOINED: Records in the cluster that a topic is a keyed queue, so that each process that reads it keeps the order.
-// JOINED:
-// JOINED: The record is a second, empty topic. Finding it needs only `Describe`, and it neither expires nor belongs to a group. Kafka
-// JOINED: accepts no settings of our own on a topic, and deletes the commits of an idle group.
+/// The consumer that tasks use in turn.
+#[derive(Default)]
+pub(super) struct Readers {
+    pub(super) shared: Cached<Plain>,
+    taken_at: Mutex<Option<Instant>>,
+}
+
+pub(super) struct Turn<'a>(&'a Readers);
+
+impl Readers {
+    /// Returns `None` if another task needs the consumer for long.
+    pub(super) fn wait_for_turn(&self) -> Option<Turn<'_>> {
+        loop {
+            let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
+            match *taken_at {
+                Some(since) if after(since, TURN_LIMIT) <= now => return None,
+                Some(_) => drop(taken_at),
+                None => {
+                    *taken_at = Some(now);
+                    return Some(Turn(self));
+                }
+            }
+            std::thread::park_timeout(TICK / 50);
+        }
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        *self.0.taken_at.lock() = None;
+    }
+}
 
 /// The topics for which this program has called `create_keyed_queue`. Its user may be unable to create or see their markers.
 #[derive(Default)]
@@ -154,47 +191,10 @@ impl KeyedTopics {
     }
 }
 
-impl Clients {
-    /// Returns true if the topic is known to be a keyed queue.
-    pub(super) async fn is_keyed(&self, topic: &str) -> Result<bool> {
-        if self.keyed.0.lock().contains(topic) {
-            return Ok(true);
-        }
-        let marker = marker_of(topic);
-        match self.publisher.look_up(&marker, Role::Main).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            // Kafka refuses whether or not the marker exists, and most topics have none.
-            Err(error) if error.kind() == ErrorKind::Refused => {
-                tracing::info!(
-                    target: LOG, topic, marker,
-                    "the topic is treated as a plain queue; if it is a keyed one, grant `Describe` on its marker topic"
-                );
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
-    }
-}
-
-
-
-
-// JOINED: Asks the cluster about topics, offsets and groups, all through one client. Each call blocks.
-
-/// The time limit of a request that is not repeated, and the shortest one of a request about a group.
-const ONE_TRY: Duration = Duration::from_secs(4);
-
-/// The time limit for the ids of topics. A commit waits for them.
-const ID_LIMIT: Duration = Duration::from_secs(1);
-
 /// A consumer that joins no group.
 pub(super) type Plain = BaseConsumer<Context<()>>;
 
 impl ConsumerContext for Context<()> {}
-
-/// A value for each partition.
-pub(super) type ByPartition<T> = BTreeMap<i32, T>;
 
 /// The finished and the stored offsets of each partition.
 pub(super) type Progress = ByPartition<(Checkpoint, Range<i64>)>;
@@ -531,9 +531,6 @@ fn why_no_leader<C: ConsumerContext>(
     let checked = partitions.chunk_by(|one, next| one.0 == next.0).try_for_each(check);
     checked.err().unwrap_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))
 }
-
-
-
 
 #[test]
 fn a_partition_without_a_leader_is_not_missing_and_its_next_leader_is_found() {

@@ -1,35 +1,31 @@
 //! A feed, together with the clients that serve it.
 
+mod watcher;
 
-pub(super) mod watcher;
-
-
-use std::sync::Arc;
+use std::mem::replace;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use std::mem::replace;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::clients::{Clients, ByPartition, Inspector, without};
-use super::feed::{Feed, Partition, Room, Shares, Token};
-use super::fetcher::Fetcher;
-use super::member::Member;
-use super::names::Topic;
-use super::threads::TICK;
 use self::watcher::Watcher;
-use crate::clock::{Clock, SystemClock, within, after};
-use crate::error::{Error, ErrorKind, Result, Chain, Escaped};
-use crate::message::Message;
 use super::LOG;
+use super::clients::{Clients, Inspector, without};
 use super::copies::CLASSES;
 use super::destinations::Destinations;
+use super::feed::{Feed, Partition, Room, Shares, Token};
+use super::fetcher::{Fetcher, Fetchers};
+use super::member::{Member, Members};
+use super::names::{ByPartition, Topic};
 use super::options::RENEWAL_INTERVAL;
-
-
-
+use super::patterns::Patterns;
+use super::threads::TICK;
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
 
 /// The time limit for the commit before a delivery.
 const COUNT_LIMIT: Duration = Duration::from_secs(1);
@@ -43,6 +39,25 @@ const LAST_FLUSH_LIMIT: Duration = Duration::from_secs(5);
 /// The time limit for the last commit and the leave of a member. The engine gives up after 7 s.
 const LEAVE_LIMIT: Duration = Duration::from_millis(6_500);
 
+/// The time without a retry after which a source leaves the group. A join takes some seconds.
+const LINGER: Duration = Duration::from_secs(30);
+
+/// The state that all sources of a broker share. Members, fetchers and the watcher end with their last user.
+pub(super) struct Consumers {
+    pub(super) clients: Arc<Clients>,
+    pub(super) members: Members,
+    pub(super) patterns: Arc<Patterns>,
+    fetchers: Fetchers,
+    watcher: Mutex<Weak<Watcher>>,
+}
+
+impl Consumers {
+    pub(super) fn new(clients: &Arc<Clients>) -> Arc<Self> {
+        let (members, patterns, fetchers, watcher) = Default::default();
+        Arc::new(Self { clients: Arc::clone(clients), members, patterns, fetchers, watcher })
+    }
+}
+
 /// Dropping this closes the feed. Its member then commits, and gives up its partitions.
 pub(super) struct Reading {
     pub(super) feed: Arc<Feed>,
@@ -54,11 +69,12 @@ pub(super) struct Reading {
 
 impl Reading {
     /// Starts to read, and does not wait for the group. `main` is the first topic of the queue.
-    pub(super) fn start(clients: &Arc<Clients>, main: &Topic, feed: Arc<Feed>) -> Result<Self> {
+    pub(super) fn start(consumers: &Consumers, main: &Topic, feed: Arc<Feed>) -> Result<Self> {
+        let Consumers { clients, members, fetchers, .. } = consumers;
         let attach = || {
-            let (watcher, fetcher) = (Watcher::get(clients)?, clients.fetchers.attach(clients, main, &feed)?);
+            let (watcher, fetcher) = (Watcher::get(consumers)?, fetchers.attach(clients, main, &feed)?);
             watcher.watch_feed(&feed);
-            Ok((watcher, fetcher, clients.members.attach(clients, &feed)?))
+            Ok((watcher, fetcher, members.attach(clients, &feed)?))
         };
         let (_watcher, fetcher, member) = attach().inspect_err(|_: &Error| feed.close())?;
         Ok(Self { feed, member, fetcher, _watcher, is_detached: false.into() })
@@ -159,19 +175,10 @@ impl Drop for Reading {
     }
 }
 
-// JOINED: Reads the retries of a queue, but only while there are some, because each group needs its own client.
-// JOINED:
-// JOINED: Kafka forgets the offsets of a group without members, and would then deliver all old retries again. A commit from
-// JOINED: outside does not delay that for a group that has had members. So the offsets also go to a
-// JOINED: [second group](Topic::backup), which never has one.
-
-/// The time without a retry after which a source leaves the group. A join takes some seconds.
-const LINGER: Duration = Duration::from_secs(30);
-
 pub(super) struct Retries {
     pub(super) topic: Topic,
     main: Topic,
-    clients: Arc<Clients>,
+    consumers: Arc<Consumers>,
     destinations: Arc<Destinations>,
     arrived: Arc<Notify>,
     state: Mutex<State>,
@@ -186,30 +193,18 @@ enum State {
     Closed,
 }
 
-/// The watcher's knowledge about the retries of one queue.
-#[derive(Default)]
-pub(super) struct Survey {
-    /// The partitions whose ends the watcher asks for, and the time until which that list holds.
-    pub(super) partitions: Vec<i32>,
-    listed_until: Option<Instant>,
-    /// The last ends, and the time since which they are the same.
-    ends: Option<(ByPartition<i64>, Instant)>,
-    /// The time of the next backup. `None` if records may be unfinished.
-    renew_at: Option<Instant>,
-}
-
 impl Retries {
     pub(super) fn watch(
-        clients: &Arc<Clients>,
+        consumers: &Arc<Consumers>,
         [main, topic]: [&Topic; 2],
         destinations: &Arc<Destinations>,
         arrived: &Arc<Notify>,
     ) -> Result<Arc<Self>> {
-        let watcher = Watcher::get(clients)?;
+        let watcher = Watcher::get(consumers)?;
         let retries = Arc::new(Self {
             topic: topic.clone(),
             main: main.clone(),
-            clients: Arc::clone(clients),
+            consumers: Arc::clone(consumers),
             destinations: Arc::clone(destinations),
             arrived: Arc::clone(arrived),
             state: Mutex::new(State::Waiting),
@@ -238,7 +233,7 @@ impl Retries {
         let mut state = self.state.lock();
         if matches!(*state, State::Waiting) {
             let feed = Feed::new(&self.topic, CLASSES as usize, &self.destinations, &self.arrived);
-            match Reading::start(&self.clients, &self.main, feed) {
+            match Reading::start(&self.consumers, &self.main, feed) {
                 Ok(reading) => *state = State::Reading(Arc::new(reading)),
                 // The watcher tries again.
                 Err(error) => self.report(Some(error)),
@@ -280,7 +275,8 @@ impl Retries {
         };
         self.report(None);
         survey.partitions = partitions;
-        survey.listed_until = is_whole.then(|| after(now, self.clients.cluster.options.refresh_interval()));
+        survey.listed_until =
+            is_whole.then(|| after(now, self.consumers.clients.cluster.options.refresh_interval()));
         Ok(())
     }
 
@@ -348,12 +344,21 @@ impl Retries {
     }
 }
 
+/// The watcher's knowledge about the retries of one queue.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The partitions whose ends the watcher asks for, and the time until which that list holds.
+    pub(super) partitions: Vec<i32>,
+    listed_until: Option<Instant>,
+    /// The last ends, and the time since which they are the same.
+    ends: Option<(ByPartition<i64>, Instant)>,
+    /// The time of the next backup. `None` if records may be unfinished.
+    renew_at: Option<Instant>,
+}
+
 impl Survey {
     /// Makes the next round list the partitions again.
     pub(super) fn doubt(&mut self) {
         self.listed_until = None;
     }
 }
-
-
-

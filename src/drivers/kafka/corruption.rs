@@ -4,28 +4,18 @@
 //! neither the partition nor the end of the batch, so a [`Reader`] looks for both. Each function here blocks.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::browse::Reader;
-use super::feed::{Feed, Ownership};
 use super::clients::Inspector;
+use super::feed::{Corruption, Feed, Ownership};
 use super::options::Start;
 use super::signals::BadBatch;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
-
 /// The time between two reads of a corrupt batch. Another replica may have become the leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
-
-/// The batch at which a partition has stopped.
-#[derive(Clone)]
-pub(super) struct Corruption {
-    pub(super) batch: BadBatch,
-    /// The first offset after the batch, once it is known.
-    pub(super) end: Option<i64>,
-    recheck_at: Instant,
-}
 
 /// A partition, with the offset of its next record.
 struct Cursor<'a> {

@@ -1,15 +1,14 @@
 //! Stores the retries and the dead letters of one queue, in the places that its source may use.
 
-use std::sync::{Once, Weak};
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::LOG;
 use super::copies::{Copies, LONGEST_DELAY};
-use super::feed::Token;
 use super::names::{Role, Topic, Topics};
-use super::consumers::Retries;
 use crate::broker::Broker;
 use crate::clock::{SystemClock, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -17,10 +16,6 @@ use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, Destination, SourceOptions};
-
-
-
-
 
 /// The time limit for a dead letter on another broker. The engine gives up on a whole batch after 10 s.
 const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(8);
@@ -35,8 +30,8 @@ pub(super) struct Destinations {
     discards: bool,
     /// The reason why retries must wait in the process.
     pub(super) refusal: Mutex<Option<Error>>,
-    /// The reader of the retries.
-    pub(super) retries: Mutex<Weak<Retries>>,
+    /// Runs after each stored retry.
+    on_retry: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The longest time for which a retry can safely wait in its topic.
     longest_delay: Mutex<Duration>,
     shortened_delay: Once,
@@ -59,10 +54,15 @@ impl Destinations {
             elsewhere,
             discards: options.discard_dead_letters,
             refusal: Mutex::default(),
-            retries: Mutex::default(),
+            on_retry: OnceLock::new(),
             longest_delay: Mutex::new(LONGEST_DELAY),
             shortened_delay: Once::new(),
         }
+    }
+
+    /// Registers the callback that starts reading the retry topic once it has a new retry. Only the first call counts.
+    pub(super) fn on_retry(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.on_retry.get_or_init(|| Box::new(callback));
     }
 
     /// Makes each retry due while half of the retention of its topic is left for reading it.
@@ -99,18 +99,23 @@ impl Destinations {
     }
 
     /// Writes the records that must be stored before a delivery is finished.
-    pub(super) async fn store(&self, copies: &Copies, token: &Token, action: &Action) -> Result<()> {
+    pub(super) async fn store(
+        &self,
+        copies: &Copies,
+        action: &Action,
+        dead_letter: Option<(i32, Uuid)>,
+    ) -> Result<()> {
         match action {
             Action::Requeue | Action::Extend => return Ok(()),
             Action::Remove => {}
             Action::Retry { message, delay } => self.retry(copies, message, *delay).await?,
             Action::DeadLetter(letter) => self.dead_letter(copies, letter).await?,
         }
-        match token.role() {
-            Role::DeadLetters => {
-                copies.delete(self.topics.dead_letters(), token.partition(), token.identity()).await
+        match dead_letter {
+            Some((partition, identity)) => {
+                copies.delete(self.topics.dead_letters(), partition, identity).await
             }
-            Role::Main | Role::Retries => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -129,8 +134,9 @@ impl Destinations {
             }
             _ => error,
         })?;
-        let retries = self.retries.lock().upgrade();
-        retries.inspect(|retries| retries.join());
+        if let Some(callback) = self.on_retry.get() {
+            callback();
+        }
         Ok(())
     }
 

@@ -1,43 +1,51 @@
 //! Fetches and settles for the queues of a source.
 
-use std::iter::{empty, repeat_n, once};
-use std::sync::{Arc, OnceLock};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 use std::collections::BTreeSet;
+use std::iter::{empty, once, repeat_n};
 use std::mem::take;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
-use parking_lot::Mutex;
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::clients::{Clients, Inspector, without};
-use super::feed::{Room, Shares, Token, Feed, Partition};
-use super::names::{Role, Selection, Topic, Topics};
-use super::consumers::{Reading, Retries};
+use super::LOG;
+use super::checks::{RetryRights, check_retries, inspect, is_missing};
+use super::clients::{Inspector, without};
+use super::consumers::{Consumers, Reading, Retries};
+use super::destinations::Destinations;
+use super::feed::{Corruption, Feed, Partition, Room, Shares, Token};
 use super::message::Record;
+use super::names::{Role, Selection, Topic, Topics};
+use super::threads::TICK;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts, WaitingRetry};
-use crate::error::{Result, Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
-use super::checks::{is_missing, RetryRights, check_retries, inspect};
-use super::LOG;
-use super::destinations::Destinations;
-use super::threads::TICK;
-use super::corruption::Corruption;
-
-
-
-
 
 /// The time without a record after which a stopped partition counts as a stall of the source.
 const QUIET: Duration = Duration::from_secs(20);
 
 /// The longest time between two fetches. The feeds announce their records, so this finds only a thread that has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of queues that are checked at once. Each check needs some threads.
+const CONCURRENT_CHECKS: usize = 8;
+
+/// The longest wait for the first commit of a group that starts at the end. Another program may never commit.
+const FIRST_COMMIT_LIMIT: Duration = Duration::from_secs(10);
+
+const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
+     handlers, and for earlier warnings about the retry topic";
+const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
+    exceeded quota, or a transaction that a producer has left open";
+const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
+    partitions to that topic";
 
 pub(super) struct KafkaDriver {
     name: String,
@@ -52,8 +60,12 @@ pub(super) struct KafkaDriver {
 }
 
 impl KafkaDriver {
-    pub(super) async fn join(clients: &Arc<Clients>, name: &str, options: &SourceOptions) -> Result<Self> {
-        let inputs = Inputs::open(clients, name, options).await?;
+    pub(super) async fn join(
+        consumers: &Arc<Consumers>,
+        name: &str,
+        options: &SourceOptions,
+    ) -> Result<Self> {
+        let inputs = Inputs::open(consumers, name, options).await?;
         Ok(Self {
             name: name.into(),
             inputs,
@@ -88,34 +100,6 @@ impl KafkaDriver {
             self.inputs.arrived.notify_one();
         }
     }
-}
-
-/// Records an action in the progress of its partition.
-fn apply(token: &Token, action: &Action) -> Result<()> {
-    match action {
-        Action::Remove | Action::Retry { .. } | Action::DeadLetter(_) => token.feed()?.finish(token, empty()),
-        Action::Requeue => token.feed()?.requeue(token),
-        Action::Extend => Ok(()),
-    }
-}
-
-/// Records all actions. Consecutive acks for one partition share a lock, and mostly one change of its progress.
-fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
-    let mut results = Vec::with_capacity(batch.len());
-    let runs = batch.chunk_by(|a, b| {
-        matches!((&a.1, &b.1), (Action::Remove, Action::Remove)) && a.0.has_same_owner(&b.0)
-    });
-    for run in runs {
-        let result = match run {
-            [] => continue,
-            [(token, action)] => apply(token, action),
-            [(first, _), others @ ..] => {
-                first.feed().and_then(|feed| feed.finish(first, others.iter().map(|(token, _)| token)))
-            }
-        };
-        results.extend(repeat_n(result, run.len()));
-    }
-    results
 }
 
 impl Driver for KafkaDriver {
@@ -185,7 +169,11 @@ impl Driver for KafkaDriver {
             return Ok(apply_all(batch));
         }
         let settled = batch.iter().map(|(token, action)| async move {
-            token.feed()?.destinations.store(&self.inputs.clients.copies, token, action).await?;
+            token
+                .feed()?
+                .destinations
+                .store(&self.inputs.consumers.clients.copies, action, token.dead_letter())
+                .await?;
             apply(token, action)
         });
         Ok(join_all(settled).await)
@@ -241,13 +229,36 @@ impl Driver for KafkaDriver {
     }
 }
 
-// JOINED: The queues of one source. With a pattern, they follow the topics of the cluster.
+/// Records an action in the progress of its partition.
+fn apply(token: &Token, action: &Action) -> Result<()> {
+    match action {
+        Action::Remove | Action::Retry { .. } | Action::DeadLetter(_) => token.feed()?.finish(token, empty()),
+        Action::Requeue => token.feed()?.requeue(token),
+        Action::Extend => Ok(()),
+    }
+}
 
-/// The number of queues that are checked at once. Each check needs some threads.
-const CONCURRENT_CHECKS: usize = 8;
+/// Records all actions. Consecutive acks for one partition share a lock, and mostly one change of its progress.
+fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
+    let mut results = Vec::with_capacity(batch.len());
+    let runs = batch.chunk_by(|a, b| {
+        matches!((&a.1, &b.1), (Action::Remove, Action::Remove)) && a.0.has_same_owner(&b.0)
+    });
+    for run in runs {
+        let result = match run {
+            [] => continue,
+            [(token, action)] => apply(token, action),
+            [(first, _), others @ ..] => {
+                first.feed().and_then(|feed| feed.finish(first, others.iter().map(|(token, _)| token)))
+            }
+        };
+        results.extend(repeat_n(result, run.len()));
+    }
+    results
+}
 
 pub(super) struct Inputs {
-    pub(super) clients: Arc<Clients>,
+    pub(super) consumers: Arc<Consumers>,
     /// Wakes the driver when a fetch may find something.
     pub(super) arrived: Arc<Notify>,
     /// The reason why a topic that matches the pattern is not read.
@@ -262,9 +273,13 @@ pub(super) struct Inputs {
 
 impl Inputs {
     /// Checks the queues that a name stands for, and waits until their member has joined its group.
-    pub(super) async fn open(clients: &Arc<Clients>, name: &str, options: &SourceOptions) -> Result<Self> {
+    pub(super) async fn open(
+        consumers: &Arc<Consumers>,
+        name: &str,
+        options: &SourceOptions,
+    ) -> Result<Self> {
         let mut inputs = Self {
-            clients: Arc::clone(clients),
+            consumers: Arc::clone(consumers),
             arrived: Arc::default(),
             refusal: Mutex::default(),
             is_keyed: false,
@@ -273,13 +288,13 @@ impl Inputs {
             all: Mutex::default(),
             refreshed_at: Mutex::new(SystemClock.now()),
         };
-        let opening = clients.members.opening();
-        let queues = clients.select(&inputs.selection, options).await?;
+        let opening = consumers.members.opening();
+        let queues = consumers.patterns.select(&consumers.clients, &inputs.selection, options).await?;
         let checks = Vec::from_iter(queues.iter().map(|queue| inputs.check(queue)));
         let mut checked: Vec<_> = stream::iter(checks).buffered(CONCURRENT_CHECKS).collect().await;
         if inputs.has_pattern() {
             // Even without a topic, a pattern needs a group.
-            clients.cluster.options.names.group_of(options)?;
+            consumers.clients.cluster.options.names.group_of(options)?;
             checked = inputs.treat_as_running(checked);
         }
         all_or_errors(checked)?.into_iter().try_for_each(|queue| inputs.start(queue))?;
@@ -298,7 +313,7 @@ impl Inputs {
             let refused = checked.extract_if(.., |queue| queue.as_ref().is_err_and(is_missing));
             *self.refusal.lock() = refused.last().and_then(Result::err);
         }
-        let is_per_partition = self.clients.cluster.options.is_latest_per_partition;
+        let is_per_partition = self.consumers.clients.cluster.options.is_latest_per_partition;
         if !is_per_partition && checked.iter().flatten().any(Checked::skips_nothing) {
             return checked.into_iter().map(|queue| queue.map(Checked::skip_nothing)).collect();
         }
@@ -310,12 +325,12 @@ impl Inputs {
     }
 
     async fn check(&self, queue: &str) -> Result<Checked> {
-        let checked = Checked::new(&self.clients, queue, &self.options, &self.arrived).await?;
+        let checked = Checked::new(&self.consumers, queue, &self.options, &self.arrived).await?;
         Ok(if self.has_pattern() { checked.skip_retries() } else { checked })
     }
 
     fn start(&self, queue: Checked) -> Result<()> {
-        let (input, mut all) = (queue.start(&self.clients, &self.arrived)?, self.all.lock());
+        let (input, mut all) = (queue.start(&self.consumers, &self.arrived)?, self.all.lock());
         *all = all.iter().cloned().chain([Arc::new(input)]).collect();
         Ok(())
     }
@@ -341,7 +356,7 @@ impl Inputs {
 
     /// Asks the cluster for new topics and new permissions, if that is due.
     pub(super) async fn refresh(&self) -> Result<()> {
-        let due = after(*self.refreshed_at.lock(), self.clients.cluster.options.refresh_interval());
+        let due = after(*self.refreshed_at.lock(), self.consumers.clients.cluster.options.refresh_interval());
         if SystemClock.now() < due {
             return Ok(());
         }
@@ -355,14 +370,15 @@ impl Inputs {
     }
 
     async fn follow_pattern(&self) -> Result<()> {
-        let mut new = self.clients.select(&self.selection, &self.options).await?;
+        let mut new =
+            self.consumers.patterns.select(&self.consumers.clients, &self.selection, &self.options).await?;
         let is_gone =
             |input: &Input| input.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound);
         let all = self.all();
         *self.all.lock() =
             all.iter().filter(|input| new.remove(&input.queue) || !is_gone(input)).cloned().collect();
 
-        let _opening = self.clients.members.opening();
+        let _opening = self.consumers.members.opening();
         let add = |queue: String| async move {
             match self.check(&queue).await {
                 Err(error) if is_missing(&error) => Ok(Some(error)),
@@ -392,24 +408,6 @@ fn all_or_errors(checked: Vec<Result<Checked>>) -> Result<Vec<Checked>> {
     Err(errors[0].clone().with_message(Vec::from_iter(texts).join("; also, ")))
 }
 
-
-
-
-// JOINED: One queue of a source: its topic, and its retries.
-
-/// The longest wait for the first commit of a group that starts at the end. Another program may never commit.
-const FIRST_COMMIT_LIMIT: Duration = Duration::from_secs(10);
-
-pub(super) struct Input {
-    pub(super) queue: String,
-    pub(super) is_keyed: bool,
-    pub(super) main: Arc<Reading>,
-    /// Set once the source may read the retries.
-    retries: OnceLock<Arc<Retries>>,
-    clients: Arc<Clients>,
-    arrived: Arc<Notify>,
-}
-
 /// A queue that has passed its checks.
 pub(super) struct Checked {
     queue: String,
@@ -420,14 +418,15 @@ pub(super) struct Checked {
 
 impl Checked {
     pub(super) async fn new(
-        clients: &Arc<Clients>,
+        consumers: &Arc<Consumers>,
         queue: &str,
         options: &SourceOptions,
         arrived: &Arc<Notify>,
     ) -> Result<Self> {
+        let clients = &consumers.clients;
         let topics = clients.cluster.options.names.topics(queue, options)?;
         let destinations = Arc::new(Destinations::new(queue, topics, options));
-        let (rights, topic) = (inspect(clients, &destinations).await?, destinations.topics.first());
+        let (rights, topic) = (inspect(consumers, &destinations).await?, destinations.topics.first());
         let counted = topic.clone();
         let partitions = clients.inspect("open", move |inspector| inspector.partitions(&counted)).await?;
         let feed = Feed::new(topic, partitions.len(), &destinations, arrived);
@@ -458,11 +457,11 @@ impl Checked {
     }
 
     /// Starts to read, and does not wait for the group.
-    pub(super) fn start(self, clients: &Arc<Clients>, arrived: &Arc<Notify>) -> Result<Input> {
+    pub(super) fn start(self, consumers: &Arc<Consumers>, arrived: &Arc<Notify>) -> Result<Input> {
         let Self { queue, is_keyed, feed, rights } = self;
-        let main = Arc::new(Reading::start(clients, &feed.topic.clone(), feed)?);
-        let (clients, arrived) = (Arc::clone(clients), Arc::clone(arrived));
-        let input = Input { queue, is_keyed, main, retries: OnceLock::new(), clients, arrived };
+        let main = Arc::new(Reading::start(consumers, &feed.topic.clone(), feed)?);
+        let (consumers, arrived) = (Arc::clone(consumers), Arc::clone(arrived));
+        let input = Input { queue, is_keyed, main, retries: OnceLock::new(), consumers, arrived };
         rights.map_or(Ok(()), |rights| input.adopt(rights))?;
         Ok(input)
     }
@@ -489,6 +488,16 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     Ok(0)
 }
 
+pub(super) struct Input {
+    pub(super) queue: String,
+    pub(super) is_keyed: bool,
+    pub(super) main: Arc<Reading>,
+    /// Set once the source may read the retries.
+    retries: OnceLock<Arc<Retries>>,
+    consumers: Arc<Consumers>,
+    arrived: Arc<Notify>,
+}
+
 impl Input {
     pub(super) fn destinations(&self) -> &Arc<Destinations> {
         &self.main.feed.destinations
@@ -504,7 +513,8 @@ impl Input {
             loop {
                 let topic = feed.topic.clone();
                 let all = Vec::from_iter(0..skipped);
-                let commits = self.clients.inspect("open", move |inspector| inspector.commits(&topic, &all));
+                let commits =
+                    self.consumers.clients.inspect("open", move |inspector| inspector.commits(&topic, &all));
                 if commits.await?.len() == skipped as usize {
                     return Ok(());
                 }
@@ -537,7 +547,7 @@ impl Input {
         if destinations.refusal.lock().is_none() {
             return Ok(());
         }
-        let rights = check_retries(&self.clients, destinations.topics.retries()).await;
+        let rights = check_retries(&self.consumers.clients, destinations.topics.retries()).await;
         rights.unknown().map_or(Ok(()), Err)?;
         self.adopt(rights)
     }
@@ -549,8 +559,13 @@ impl Input {
             && rights.reading.is_empty()
             && self.retries.get().is_none()
         {
-            let retries = Retries::watch(&self.clients, [main, retries], destinations, &self.arrived)?;
-            *destinations.retries.lock() = Arc::downgrade(self.retries.get_or_init(|| retries));
+            let retries = Retries::watch(&self.consumers, [main, retries], destinations, &self.arrived)?;
+            let reader = Arc::downgrade(self.retries.get_or_init(|| retries));
+            destinations.on_retry(move || {
+                if let Some(retries) = reader.upgrade() {
+                    retries.join();
+                }
+            });
         }
         *destinations.refusal.lock() = rights.refusal();
         Ok(())
@@ -563,18 +578,6 @@ impl Input {
         main.and(retries)
     }
 }
-
-
-
-
-// JOINED: Words the warnings about an open source. Does no I/O.
-
-const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
-     handlers, and for earlier warnings about the retry topic";
-const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
-    exceeded quota, or a transaction that a producer has left open";
-const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
-    partitions to that topic";
 
 /// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
 ///
@@ -680,6 +683,3 @@ fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Op
         topic.group, topic.name, corruption.end?
     ))
 }
-
-
-

@@ -9,29 +9,26 @@ mod partition;
 use std::iter::once;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
 use std::time::SystemTime;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-
-pub(super) use partition::{Flow, Partition, Polled, Room};
-pub(super) use assignment::Shares;
-pub(super) use partition::{Ownership, Token};
-
 use self::assignment::Assignment;
 use super::LOG;
 use super::checkpoint::Checkpoint;
 use super::destinations::Destinations;
-use super::clients::ByPartition;
 use super::message::Incoming;
-use super::names::Topic;
+use super::names::{ByPartition, Topic};
 use crate::clock::{Clock, SystemClock};
 use crate::engine::WaitingRetry;
 use crate::error::{Error, ErrorKind, Result};
+
+pub(super) use assignment::Shares;
+pub(super) use partition::{Corruption, Flow, Ownership, Partition, Polled, Room, Token};
 
 /// Lock the `assignment` before any other field.
 pub(super) struct Feed {

@@ -26,8 +26,6 @@ use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
-
-
 /// The size of the records that are passed to the driver at once.
 const BATCH: usize = 256 << 10;
 

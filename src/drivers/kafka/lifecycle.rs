@@ -1,26 +1,27 @@
 //! Creates and deletes the topics behind a queue.
 
-use std::sync::Arc;
 use std::ops::Range;
+use std::sync::Arc;
 
 use rdkafka::consumer::Consumer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{SETTINGS_LIMIT, Settings, Shape, Replicas, Replication};
+use super::activity::has_topic;
+use super::admin::{Replication, SETTINGS_LIMIT, Settings, Shape};
 use super::checks::unless_missing;
 use super::clients::{Clients, Inspector};
 use super::connection::Change;
-use super::names::{Names, Role, marker_of, topic_of, Topic};
+use super::errors::Request;
+use super::names::{Names, Role, Topic, marker_of, topic_of};
 use super::options::REQUEST_LIMIT;
 use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::{is_dead_letter_queue, origin_of};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
-use super::activity::has_topic;
-use super::errors::Request;
 
+const OPERATION: &str = "delete queue";
 
 /// The changes to the topics of one cluster.
 #[derive(Clone, Copy)]
@@ -90,7 +91,7 @@ impl Lifecycle<'_> {
                 Some(origin) => {
                     let topics =
                         self.names().topics(origin_of(queue).unwrap_or(queue), &SourceOptions::default())?;
-                    tokio::join!(admin.settings(origin), Replicas::of(self.clients, topics.first()))
+                    tokio::join!(admin.settings(origin), self.clients.replicas(topics.first()))
                 }
                 None => (Settings::default(), None),
             };
@@ -176,12 +177,6 @@ impl Lifecycle<'_> {
     }
 }
 
-// JOINED: Refuses to delete a topic whose records another consumer group has not read yet.
-// JOINED:
-// JOINED: Kafka records neither who owns a topic nor who reads it, so this asks each group of the cluster.
-
-const OPERATION: &str = "delete queue";
-
 /// Returns an error if a group other than that of the URL has unread records in a topic, or if that is unknown.
 pub(super) async fn check_deletion(clients: &Arc<Clients>, name: &str, role: Role) -> Result<()> {
     let own = clients.cluster.options.names.group.clone();
@@ -253,6 +248,3 @@ fn explain_hidden_groups(error: Error) -> Error {
          still needs the topic's records",
     )
 }
-
-
-

@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::message::millis;
+use super::native::ClientToken;
 use super::options::Sasl;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -46,15 +47,6 @@ struct Token {
     text: String,
     renew_at: SystemTime,
     expires_at: SystemTime,
-}
-
-/// A token, as a client gets it.
-pub(super) struct ClientToken<'a> {
-    pub(super) text: String,
-    /// In milliseconds since the Unix epoch.
-    pub(super) expires_at_ms: i64,
-    /// Keys and values in turn.
-    pub(super) extensions: &'a [CString],
 }
 
 impl Login {

@@ -6,15 +6,15 @@
 mod session;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::mem::take;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::{oneshot, watch};
 
-use self::session::committer::Requests;
 use super::LOG;
 use super::clients::Clients;
 use super::feed::Feed;
@@ -22,8 +22,6 @@ use super::names::{Role, Topic};
 use super::threads::{Thread, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
-
-
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
 const JOIN_LIMIT: Duration = Duration::from_secs(60);
@@ -36,51 +34,9 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(15);
 pub(super) struct Members {
     all: Mutex<Vec<Weak<Member>>>,
     /// The number of sources that are about to join. A member waits for them, so that all cause one rebalance.
-    opening: AtomicUsize,
+    opening: Arc<AtomicUsize>,
     /// The session timeouts that the cluster has reported, by group.
     session_timeouts: Mutex<HashMap<String, Duration>>,
-}
-
-/// Counts a source as about to join, until this is dropped.
-pub(super) struct Opening<'a>(&'a Members);
-
-/// A running member. Dropping this makes it leave its group.
-pub(super) struct Member {
-    shared: Arc<Shared>,
-    thread: Thread,
-    /// True if the group had already accepted a member of this broker for other topics.
-    follows_another: bool,
-}
-
-/// The state that the threads of a member share with the sources.
-struct Shared {
-    /// The first topic, which decides about the group and the settings.
-    first: Topic,
-    roster: Mutex<Roster>,
-    status: watch::Sender<Status>,
-    commits: Requests,
-    /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
-    revoking_since: Mutex<Option<Instant>>,
-    resigns: AtomicBool,
-    session_timeout: Duration,
-    /// True while the group may have given the partitions to other members.
-    is_expired: AtomicBool,
-}
-
-/// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
-struct Roster {
-    feeds: Vec<Arc<Feed>>,
-    changed_at: Instant,
-    /// The number of feeds that are not [detached](Member::detach). At 0, the member takes no new one.
-    attached: usize,
-}
-
-#[derive(Clone)]
-enum Status {
-    Joining,
-    Joined,
-    /// The member keeps trying, unless it has ended.
-    Failing(Error),
 }
 
 impl Members {
@@ -121,6 +77,7 @@ impl Members {
             roster: Mutex::new(Roster { feeds: vec![Arc::clone(feed)], changed_at: now, attached: 1 }),
             status: watch::Sender::new(Status::Joining),
             commits: Requests::default(),
+            opening: Arc::clone(&self.opening),
             revoking_since: Mutex::default(),
             resigns: false.into(),
             session_timeout: self
@@ -161,47 +118,21 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
     members.iter().min_by_key(|member| member.shared.roster.lock().attached)
 }
 
+/// Counts a source as about to join, until this is dropped.
+pub(super) struct Opening<'a>(&'a Members);
+
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
         self.0.opening.fetch_sub(1, SeqCst);
     }
 }
 
-impl Shared {
-    fn feeds(&self) -> Vec<Arc<Feed>> {
-        self.roster.lock().feeds.clone()
-    }
-
-    fn failure(&self) -> Option<Error> {
-        match &*self.status.borrow() {
-            Status::Failing(error) => Some(error.clone()),
-            Status::Joining | Status::Joined => None,
-        }
-    }
-
-    fn lost_coordinator(&self) -> Error {
-        let text = "the group coordinator is not responding; check that a majority of the brokers and \
-            controllers are running";
-        Error::new(ErrorKind::Disconnected, "receive")
-            .with_message(text)
-            .with_context("group", &self.first.group)
-    }
-
-    /// Returns an error if the session is held up by a commit that gets no reply.
-    fn stalled_revocation(&self) -> Option<Error> {
-        let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
-        (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
-    }
-
-    fn fail(&self, error: Error) {
-        self.status.send_replace(Status::Failing(error));
-        self.feeds().iter().for_each(|feed| feed.wake_driver());
-    }
-
-    /// Lets the watcher find the topic of an error that names none.
-    fn suspect_all(&self) {
-        self.feeds().iter().for_each(|feed| feed.is_suspect.store(true, SeqCst));
-    }
+/// A running member. Dropping this makes it leave its group.
+pub(super) struct Member {
+    shared: Arc<Shared>,
+    thread: Thread,
+    /// True if the group had already accepted a member of this broker for other topics.
+    follows_another: bool,
 }
 
 impl Member {
@@ -278,5 +209,111 @@ impl Member {
     /// Leaves the group even as a static member, because no restart follows.
     pub(super) fn resign(&self) {
         self.shared.resigns.store(true, SeqCst);
+    }
+}
+
+/// The state that the threads of a member share with the sources.
+struct Shared {
+    /// The first topic, which decides about the group and the settings.
+    first: Topic,
+    roster: Mutex<Roster>,
+    status: watch::Sender<Status>,
+    commits: Requests,
+    /// The counter in [`Members`] of the sources that are about to join.
+    opening: Arc<AtomicUsize>,
+    /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
+    revoking_since: Mutex<Option<Instant>>,
+    resigns: AtomicBool,
+    session_timeout: Duration,
+    /// True while the group may have given the partitions to other members.
+    is_expired: AtomicBool,
+}
+
+/// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
+struct Roster {
+    feeds: Vec<Arc<Feed>>,
+    changed_at: Instant,
+    /// The number of feeds that are not [detached](Member::detach). At 0, the member takes no new one.
+    attached: usize,
+}
+
+#[derive(Clone)]
+enum Status {
+    Joining,
+    Joined,
+    /// The member keeps trying, unless it has ended.
+    Failing(Error),
+}
+
+impl Shared {
+    fn feeds(&self) -> Vec<Arc<Feed>> {
+        self.roster.lock().feeds.clone()
+    }
+
+    fn failure(&self) -> Option<Error> {
+        match &*self.status.borrow() {
+            Status::Failing(error) => Some(error.clone()),
+            Status::Joining | Status::Joined => None,
+        }
+    }
+
+    fn lost_coordinator(&self) -> Error {
+        let text = "the group coordinator is not responding; check that a majority of the brokers and \
+            controllers are running";
+        Error::new(ErrorKind::Disconnected, "receive")
+            .with_message(text)
+            .with_context("group", &self.first.group)
+    }
+
+    /// Returns an error if the session is held up by a commit that gets no reply.
+    fn stalled_revocation(&self) -> Option<Error> {
+        let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
+        (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
+    }
+
+    fn fail(&self, error: Error) {
+        self.status.send_replace(Status::Failing(error));
+        self.feeds().iter().for_each(|feed| feed.wake_driver());
+    }
+
+    /// Lets the watcher find the topic of an error that names none.
+    fn suspect_all(&self) {
+        self.feeds().iter().for_each(|feed| feed.is_suspect.store(true, SeqCst));
+    }
+}
+
+type Waiter = oneshot::Sender<Result<()>>;
+
+/// The callers that wait for the next commit.
+#[derive(Default)]
+struct Requests {
+    waiters: Mutex<Vec<Waiter>>,
+    changed: Condvar,
+    /// The start of the first commit that has not succeeded yet.
+    pending_since: Mutex<Option<Instant>>,
+    /// The error of the last commit.
+    failure: Mutex<Option<Error>>,
+}
+
+impl Requests {
+    /// Starts a commit now, and returns its result.
+    fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
+        let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
+        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.push(waiter);
+        self.changed.notify_one();
+        async { result.await.map_err(|_| panicked())? }
+    }
+
+    /// Returns the time for which the member has waited for the coordinator to reply.
+    fn age(&self) -> Duration {
+        self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
+    }
+
+    /// Waits for the time of the next commit.
+    fn next(&self, interval: Duration) -> Vec<Waiter> {
+        let mut waiters = self.waiters.lock();
+        self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);
+        take(&mut waiters)
     }
 }

@@ -4,12 +4,12 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::fmt;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use uuid::Uuid;
 use bytes::Bytes;
+use uuid::Uuid;
 
 use super::names::{Role, Topic};
 use super::packed::{Packed, RawHeader};
@@ -18,8 +18,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
 use crate::source::json::{read_value, write_value};
-
-
 
 const CONTENT_TYPE: &str = "content-type";
 const CONTENT_ENCODING: &str = "content-encoding";
@@ -50,6 +48,22 @@ const PRIVATE: [&str; 8] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DU
 
 /// The start of the key of a copy. A UUID follows, so compaction never takes one copy for a newer version of another.
 const COPY_PREFIX: &str = "windlass:";
+
+/// The header of a message that stands for the key of its record. A received key is text if it is UTF-8, or else bytes.
+///
+/// ```
+/// let message = windlass::Message::new("{}").with_header(windlass::kafka::KEY, "customer-7");
+/// ```
+pub const KEY: &str = Message::KEY;
+
+/// The header that is `true` if the value of a record is null. The body is then empty, and its JSON is `null`.
+///
+/// ```
+/// use windlass::kafka::{KEY, TOMBSTONE};
+///
+/// let deletion = windlass::Message::new("").with_header(KEY, "customer-7").with_header(TOMBSTONE, true);
+/// ```
+pub const TOMBSTONE: &str = Message::TOMBSTONE;
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const RETRY_TOPIC: &str = "redriven records go to this group's retry topic instead of the main topic, so \
@@ -422,25 +436,6 @@ pub(super) fn millis(time: SystemTime) -> i64 {
     nanos.div_ceil(1_000_000).try_into().unwrap_or(i64::MAX)
 }
 
-
-// JOINED: The parts of a record that other brokers lack.
-
-/// The header of a message that stands for the key of its record. A received key is text if it is UTF-8, or else bytes.
-///
-/// ```
-/// let message = windlass::Message::new("{}").with_header(windlass::kafka::KEY, "customer-7");
-/// ```
-pub const KEY: &str = Message::KEY;
-
-/// The header that is `true` if the value of a record is null. The body is then empty, and its JSON is `null`.
-///
-/// ```
-/// use windlass::kafka::{KEY, TOMBSTONE};
-///
-/// let deletion = windlass::Message::new("").with_header(KEY, "customer-7").with_header(TOMBSTONE, true);
-/// ```
-pub const TOMBSTONE: &str = Message::TOMBSTONE;
-
 /// Returns the [key](KEY) of a record for [`ordered_by`](crate::QueueConsumer::ordered_by).
 ///
 /// The text is [escaped](slice::escape_ascii), so that binary keys stay distinct.
@@ -487,8 +482,7 @@ impl fmt::Debug for Record {
 #[cfg(feature = "json")]
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     let Record { partition, offset, timestamp, headers, .. } = message.metadata()?;
-    let place =
-        [(*partition).into(), *offset, timestamp.map_or(-1, millis)].map(HeaderValue::I64);
+    let place = [(*partition).into(), *offset, timestamp.map_or(-1, millis)].map(HeaderValue::I64);
     let headers = headers.iter().flat_map(|(name, value)| {
         [name.as_str().into(), value.as_deref().map_or(HeaderValue::Null, HeaderValue::text_or_bytes)]
     });
@@ -500,10 +494,7 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     let HeaderValue::List(list) = exported else { return None };
     let [partition, offset, timestamp, headers @ ..] = &list[..] else { return None };
     let header = |pair: &[HeaderValue]| {
-        Some((
-            pair.first()?.as_str()?.to_owned(),
-            plain(pair.get(1)?)?.map(Bytes::copy_from_slice),
-        ))
+        Some((pair.first()?.as_str()?.to_owned(), plain(pair.get(1)?)?.map(Bytes::copy_from_slice)))
     };
     Some(message.with_metadata(Record {
         topic: Arc::default(),
@@ -520,5 +511,3 @@ fn a_record_without_an_id_is_named_after_its_place() {
         assert_eq!(place("orders", partition, offset), format!("orders-{partition}-{offset}"));
     }
 }
-
-

@@ -1,16 +1,14 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use uuid::Uuid;
 use regex_lite::Regex;
+use uuid::Uuid;
 
-use crate::codec::queue::{dead_letter_queue, origin_of, is_dead_letter_queue};
+use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::SourceOptions;
-
-
 
 const LONGEST_TOPIC: usize = 249;
 
@@ -19,6 +17,9 @@ const PLAIN: &str = ":topic";
 
 /// The last part of the name of a [marker](super::clients).
 const MARKER: &str = "windlass-keyed";
+
+/// A value for each partition.
+pub(super) type ByPartition<T> = BTreeMap<i32, T>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -284,9 +285,6 @@ fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "find topic").with_message(text)
 }
 
-
-// JOINED: Reads a name that stands for several topics. Does no I/O.
-
 /// The queues behind a name. No topic has a comma or a `^` in its name.
 pub(super) enum Selection {
     /// One queue, or those of a name such as `orders,refunds`.
@@ -324,14 +322,6 @@ impl Selection {
     }
 }
 
-/// Returns the topics that a pattern leaves out only because of the end of their names, and that are not ours.
-pub(super) fn namesakes<'a>(pattern: &Regex, topics: &'a BTreeSet<String>) -> Vec<&'a str> {
-    let is_namesake = |topic: &&str| {
-        pattern.is_match(topic) && origin_of(topic).is_some_and(|origin| !is_topic_and_group(origin, topics))
-    };
-    topics.iter().map(String::as_str).filter(is_namesake).collect()
-}
-
 /// Returns true for a list or a pattern. The group in a name such as `dead@billing` can have any character.
 pub(super) fn is_several(name: &str) -> bool {
     name.starts_with('^') || name.contains(',') && !name.contains('@')
@@ -353,5 +343,3 @@ fn the_marker_of_any_topic_is_valid_and_no_queue() {
         assert!(check_topic(&marker).is_ok() && Names::default().is_reserved(&marker), "{marker}");
     }
 }
-
-

@@ -9,15 +9,15 @@ mod flush;
 mod headers;
 mod logs;
 mod token;
-pub(super) mod topic_ids;
+mod topic_ids;
 
 pub(super) use flush::skip_linger;
 pub(super) use headers::raw_headers;
 pub(super) use logs::Logs;
-pub(super) use token::set_token;
-pub(super) use topic_ids::topic_ids;
 use std::ffi::c_int;
 use std::time::Instant;
+pub(super) use token::{ClientToken, set_token};
+pub(super) use topic_ids::topic_ids;
 
 use rdkafka::client::Client;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
@@ -25,10 +25,18 @@ use rdkafka::{ClientContext, bindings as rd};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::kafka::threads::TICK;
 use crate::drivers::kafka::LOG;
+use crate::drivers::kafka::threads::TICK;
 
-// JOINED: Prepares requests, and waits for their replies.
+unsafe extern "C" {
+    fn rd_kafka_error_code(error: *const rd::rd_kafka_error_t) -> c_int;
+    fn rd_kafka_event_error(event: *mut rd::rd_kafka_event_t) -> c_int;
+    fn rd_kafka_commit(
+        client: *mut rd::rd_kafka_t,
+        offsets: *const rd::rd_kafka_topic_partition_list_t,
+        is_async: c_int,
+    ) -> c_int;
+}
 
 /// The end of the wait for a reply. The request goes on after it.
 #[derive(Clone, Copy)]
@@ -88,10 +96,7 @@ unsafe fn prepare<C: ClientContext>(
 /// # Safety
 ///
 /// The result must not outlive the client.
-unsafe fn wait(
-    queue: &Queue,
-    patience: Option<Patience<'_>>,
-) -> KafkaResult<Owned<rd::rd_kafka_event_t>> {
+unsafe fn wait(queue: &Queue, patience: Option<Patience<'_>>) -> KafkaResult<Owned<rd::rd_kafka_event_t>> {
     loop {
         // SAFETY: The queue is alive, and the event belongs to the caller.
         let polled = unsafe {
@@ -102,6 +107,17 @@ unsafe fn wait(
         }
         if patience.is_some_and(|Patience { end, stop }| end <= SystemClock.now() || stop.is_cancelled()) {
             return Err(failed(Code::OperationTimedOut));
+        }
+    }
+}
+
+fn to_result(code: c_int) -> Result<(), Code> {
+    match rd::rd_kafka_resp_err_t::try_from(code).map(Code::from) {
+        Ok(Code::NoError) => Ok(()),
+        Ok(known) => Err(known),
+        Err(_) => {
+            tracing::debug!(target: LOG, code, "the broker has sent an unknown error code");
+            Err(Code::Unknown)
         }
     }
 }
@@ -118,35 +134,3 @@ fn present<T>(part: *const T) -> KafkaResult<*const T> {
 fn failed(code: Code) -> KafkaError {
     KafkaError::Global(code)
 }
-
-
-
-
-// JOINED: Reads error codes as integers.
-// JOINED:
-// JOINED: librdkafka passes on any code that a broker sends. The bindings declare them as a Rust enum, in which the code of a
-// JOINED: newer broker is undefined behaviour. So the functions that return such codes are declared again.
-
-unsafe extern "C" {
-    fn rd_kafka_error_code(error: *const rd::rd_kafka_error_t) -> c_int;
-    fn rd_kafka_event_error(event: *mut rd::rd_kafka_event_t) -> c_int;
-    fn rd_kafka_commit(
-        client: *mut rd::rd_kafka_t,
-        offsets: *const rd::rd_kafka_topic_partition_list_t,
-        is_async: c_int,
-    ) -> c_int;
-}
-
-fn to_result(code: c_int) -> Result<(), Code> {
-    match rd::rd_kafka_resp_err_t::try_from(code).map(Code::from) {
-        Ok(Code::NoError) => Ok(()),
-        Ok(known) => Err(known),
-        Err(_) => {
-            tracing::debug!(target: LOG, code, "the broker has sent an unknown error code");
-            Err(Code::Unknown)
-        }
-    }
-}
-
-
-

@@ -12,11 +12,10 @@ use regex_lite::Regex;
 use super::LOG;
 use super::browse::Reader;
 use super::clients::{Clients, Inspector};
-use super::names::{Role, Topic, namesakes};
+use super::names::{Role, Selection, Topic, is_topic_and_group};
+use crate::codec::queue::origin_of;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
-
-
 
 /// The facts that the searches of a broker have found.
 #[derive(Default)]
@@ -28,6 +27,59 @@ pub(super) struct Patterns {
 }
 
 impl Patterns {
+    /// Returns the queues that a name stands for now.
+    pub(super) async fn select(
+        self: &Arc<Self>,
+        clients: &Arc<Clients>,
+        selection: &Selection,
+        options: &SourceOptions,
+    ) -> Result<BTreeSet<String>> {
+        match selection {
+            Selection::List(queues) => Ok(queues.clone()),
+            Selection::Pattern(pattern) => self.find(clients, pattern, options).await,
+        }
+    }
+
+    /// Returns the queues that match now. Topics for retries and dead letters never do.
+    async fn find(
+        self: &Arc<Self>,
+        clients: &Arc<Clients>,
+        pattern: &Regex,
+        options: &SourceOptions,
+    ) -> Result<BTreeSet<String>> {
+        let names = &clients.cluster.options.names;
+        let topics = clients.publisher.list_topics().await?;
+        self.has_copies.lock().retain(|topic, _| topics.contains(topic));
+        for topic in namesakes(pattern, &topics).into_iter().filter(|topic| self.is_first_mention(topic)) {
+            tracing::warn!(
+                target: LOG, topic,
+                "skipping a topic that matches the pattern, because its name ends with `.dlq`, like a dead-letter \
+                 topic; to consume it, open a separate source for \"{}:topic\"",
+                Escaped(&topic)
+            );
+        }
+
+        // librdkafka needs some group to read, although it does not join it.
+        let group = names.group_of(options).unwrap_or("windlass").to_owned();
+        let mut own = BTreeSet::from_iter(topics.iter().map(|topic| names.derive(topic, &group, "retry")));
+        own.extend(options.dead_letter_queue.clone().filter(|_| options.dead_letter_broker().is_none()));
+        let (unclear, mut queues): (BTreeSet<_>, _) = topics
+            .iter()
+            .filter(|topic| pattern.is_match(topic) && !names.is_reserved(topic) && !own.contains(*topic))
+            .cloned()
+            .partition(|topic| names.may_have_retries(topic, &topics));
+        let patterns = Arc::clone(self);
+        let found = clients.inspect("find topic", move |inspector| {
+            for topic in unclear {
+                if patterns.is_queue(inspector, &topic, &group)? {
+                    queues.insert(topic);
+                }
+            }
+            Ok(queues)
+        });
+        found.await
+    }
+
     fn is_first_mention(&self, topic: &str) -> bool {
         self.left_out.lock().insert(topic.into())
     }
@@ -65,42 +117,10 @@ impl Patterns {
     }
 }
 
-/// Returns the queues that match now. Topics for retries and dead letters never do.
-pub(super) async fn find(
-    clients: &Arc<Clients>,
-    pattern: &Regex,
-    options: &SourceOptions,
-) -> Result<BTreeSet<String>> {
-    let names = &clients.cluster.options.names;
-    let topics = clients.publisher.list_topics().await?;
-    clients.patterns.has_copies.lock().retain(|topic, _| topics.contains(topic));
-    for topic in
-        namesakes(pattern, &topics).into_iter().filter(|topic| clients.patterns.is_first_mention(topic))
-    {
-        tracing::warn!(
-            target: LOG, topic,
-            "skipping a topic that matches the pattern, because its name ends with `.dlq`, like a dead-letter \
-             topic; to consume it, open a separate source for \"{}:topic\"",
-            Escaped(&topic)
-        );
-    }
-
-    // librdkafka needs some group to read, although it does not join it.
-    let group = names.group_of(options).unwrap_or("windlass").to_owned();
-    let mut own = BTreeSet::from_iter(topics.iter().map(|topic| names.derive(topic, &group, "retry")));
-    own.extend(options.dead_letter_queue.clone().filter(|_| options.dead_letter_broker().is_none()));
-    let (unclear, mut queues): (BTreeSet<_>, _) = topics
-        .iter()
-        .filter(|topic| pattern.is_match(topic) && !names.is_reserved(topic) && !own.contains(*topic))
-        .cloned()
-        .partition(|topic| names.may_have_retries(topic, &topics));
-    let found = clients.inspect("find topic", move |inspector| {
-        for topic in unclear {
-            if inspector.clients.patterns.is_queue(inspector, &topic, &group)? {
-                queues.insert(topic);
-            }
-        }
-        Ok(queues)
-    });
-    found.await
+/// Returns the topics that a pattern leaves out only because of the end of their names, and that are not ours.
+fn namesakes<'a>(pattern: &Regex, topics: &'a BTreeSet<String>) -> Vec<&'a str> {
+    let is_namesake = |topic: &&str| {
+        pattern.is_match(topic) && origin_of(topic).is_some_and(|origin| !is_topic_and_group(origin, topics))
+    };
+    topics.iter().map(String::as_str).filter(is_namesake).collect()
 }

@@ -1,31 +1,31 @@
 //! The methods of a broker on SQS.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 use super::browse::{self, SHORTEST_LEASE};
-use super::checks::{Checks, check_looking};
+use super::checks::check_looking;
 use super::connection::{Connection, Effect};
-use super::queue::{self, CREATE, purge, Policy, Queue, Settings};
-use super::deliveries::{Deliveries, Receiver};
+use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
 use super::errors::{is_absent, is_denial, is_out_of_reach};
 use super::names::Name;
 use super::publisher::{Features, Publisher};
+use super::queue::{self, CREATE, Policy, Queue, Settings, purge};
 use super::{message, targets};
-use crate::broker::backend::{Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools, View, Visitor};
+use crate::broker::backend::{
+    Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools,
+    View, Visitor,
+};
 use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{MessageSource, SourceOptions};
-
-
+use crate::source::MessageSource;
 
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
@@ -44,12 +44,6 @@ impl SqsBackend {
         let connection = Arc::new(connection);
         let publisher = Arc::new(Publisher::new(&connection, features, publish_limit));
         Self { connection, publisher, lease, polls_long: !features.only_short_polls }
-    }
-
-    fn deliveries(&self, queue: Queue, checks: Checks, options: &SourceOptions) -> Deliveries {
-        let (receiver, publisher) = (Receiver::new(&queue, self.lease, options), Arc::clone(&self.publisher));
-        let has_shortened_delay = AtomicBool::new(false);
-        Deliveries { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
     }
 
     /// Returns true if the queue exists, and SQS moves its dead letters to a queue of any name.
@@ -87,7 +81,8 @@ impl Backend for SqsBackend {
             let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
             let open = || async {
                 let queue = Queue::find(&self.connection, "open", queue).await?;
-                let deliveries = self.deliveries(queue, Checks::new(options, Settings::default()), options);
+                let deliveries =
+                    Deliveries::new(queue, Settings::default(), &self.publisher, self.lease, options);
                 open_source(SqsDriver::new(deliveries, self.polls_long, is_tool)).await
             };
             self.connection.at_startup(open).await
@@ -194,9 +189,8 @@ impl Backend for SqsBackend {
             let settings = queue.settings().await?;
             check_looking(&queue, &settings.policy)?;
             let expected = (settings.policy != Policy::Unknown).then_some(settings.ready);
-            let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
-            let mut deliveries = Deliveries { only_reads: true, ..deliveries };
-            deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
+            let lease = self.lease.max(SHORTEST_LEASE);
+            let deliveries = Deliveries::new(queue, settings, &self.publisher, lease, options).for_scan();
             browse::scan(&deliveries, visitor, expected).await
         })
     }

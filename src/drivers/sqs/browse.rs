@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::connection::{Connection, Effect, LIMIT};
-use super::deliveries::{BATCH, Deliveries, Token, SHORT_WAIT};
-use super::names::Name;
+use super::connection::{BATCH, Connection, Effect, LIMIT};
+use super::deliveries::{Deliveries, SHORT_WAIT, Token};
 use super::fifo_dead_letters::gather;
+use super::names::Name;
 use crate::broker::ListedQueue;
 use crate::broker::backend::Visitor;
 use crate::clock::{Clock, SystemClock, within};
@@ -15,10 +15,6 @@ use crate::codec::queue::dead_letter_queue;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-
-
-
-
 
 /// The shortest visibility timeout for a scan. No message may return while a receive waits.
 pub(super) const SHORTEST_LEASE: Duration = Duration::from_secs(30);

@@ -31,6 +31,9 @@ use crate::network::url::{Address, Url, invalid};
 /// The time limit for all tries of a request. The engine waits for 10 s.
 pub(super) const LIMIT: Duration = Duration::from_secs(9);
 
+/// The largest batch that SQS takes.
+pub(super) const BATCH: usize = 10;
+
 const TRIES: u32 = 3;
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50));
 

@@ -5,31 +5,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use aws_sdk_sqs::types::{BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry as Change, DeleteMessageBatchRequestEntry as Delete, Message as SqsMessage, MessageSystemAttributeName};
+use aws_sdk_sqs::types::{
+    BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry as Change,
+    DeleteMessageBatchRequestEntry as Delete, Message as SqsMessage, MessageSystemAttributeName,
+};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::checks::Checks;
-use super::connection::{Effect, LIMIT};
-use super::message::{self, incomplete, receives, with_earlier_deliveries};
+use super::connection::{BATCH, Effect, LIMIT};
+use super::envelope;
 use super::errors::{is_denial, of_reply};
+use super::message::{self, incomplete, receives, with_earlier_deliveries};
+use super::origins::{Origins, had_no_room};
 use super::publisher::{MAX_BYTES, Publisher, seconds};
-use super::queue::{Policy, Queue};
+use super::queue::{Policy, Queue, Settings};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::shared::publishing::outcome::is_unknown;
 use crate::engine::{Action, log};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{Cause, DeadLetter, Body, SourceOptions};
-use super::origins::{Origins, had_no_room};
-use super::envelope;
-
-
-
-/// The largest batch that SQS takes.
-pub(super) const BATCH: usize = 10;
+use crate::source::{Body, Cause, DeadLetter, SourceOptions};
 
 /// The number of batches that are settled at once.
 const BATCHES: usize = 64;
@@ -43,16 +41,12 @@ const QUICK_ROUND: Duration = Duration::from_secs(1);
 /// The longest time between the request for a message and its next delivery.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 
-pub(super) struct Deliveries {
-    pub(super) queue: Queue,
-    pub(super) checks: Checks,
-    pub(super) receiver: Receiver,
-    pub(super) publisher: Arc<Publisher>,
-    /// True for a scan, whose tokens must not keep their messages in memory.
-    pub(super) only_reads: bool,
-    /// True after the warning that a delay was too long.
-    pub(super) has_shortened_delay: AtomicBool,
-}
+/// The time for which a fetch waits for messages. Short, because closing a source waits for the fetch, and the engine
+/// allows only 4 s for that.
+pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
+
+/// The time for which SQS knows the id of a request.
+const REPEATS_FOR: Duration = Duration::from_secs(300);
 
 pub(super) type Token = Arc<Received>;
 
@@ -70,7 +64,35 @@ pub(super) struct Received {
     has_dead_letter: AtomicBool,
 }
 
+pub(super) struct Deliveries {
+    pub(super) queue: Queue,
+    pub(super) checks: Checks,
+    pub(super) receiver: Receiver,
+    pub(super) publisher: Arc<Publisher>,
+    /// True for a scan, whose tokens must not keep their messages in memory.
+    pub(super) only_reads: bool,
+    /// True after the warning that a delay was too long.
+    pub(super) has_shortened_delay: AtomicBool,
+}
+
 impl Deliveries {
+    pub(super) fn new(
+        queue: Queue,
+        settings: Settings,
+        publisher: &Arc<Publisher>,
+        lease: Duration,
+        options: &SourceOptions,
+    ) -> Self {
+        let (checks, receiver) = (Checks::new(options, settings), Receiver::new(&queue, lease, options));
+        let (publisher, has_shortened_delay) = (Arc::clone(publisher), AtomicBool::new(false));
+        Self { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
+    }
+
+    /// Makes the tokens forget their messages, for a scan that only reads and requeues.
+    pub(super) fn for_scan(self) -> Self {
+        Self { only_reads: true, ..self }
+    }
+
     /// Receives up to `max` messages. SQS waits for the first one for up to `wait`.
     pub(super) async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<(Message, Token)>> {
         let (batch, requested_at) = self.receiver.receive(&self.queue, max.clamp(1, BATCH), wait).await?;
@@ -334,15 +356,6 @@ fn reason_for_return(action: &Action) -> String {
     }
 }
 
-// JOINED: Receives the messages of one queue.
-
-/// The time for which a fetch waits for messages. Short, because closing a source waits for the fetch, and the engine
-/// allows only 4 s for that.
-pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
-
-/// The time for which SQS knows the id of a request.
-const REPEATS_FOR: Duration = Duration::from_secs(300);
-
 pub(super) struct Receiver {
     pub(super) lease: Duration,
     body: Body,
@@ -427,6 +440,3 @@ impl Receiver {
         }
     }
 }
-
-
-

@@ -1,29 +1,29 @@
 //! The driver of one queue.
 
-use std::sync::Arc;
-use std::time::Duration;
 use std::mem::take;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::watch;
 
-use super::deliveries::{BATCH, Deliveries, Token, SHORT_WAIT};
+use super::connection::{BATCH, LIMIT};
+use super::deliveries::{Deliveries, SHORT_WAIT, Token};
 use super::errors::is_brief;
 use super::fifo_dead_letters::Sorted;
 use super::queue::Policy;
 use crate::clock::{LONGEST_WAIT, SystemClock, within};
 use crate::engine::{Action, Check, Driver, Fetch, Findings, SourceFacts};
-use crate::error::{Result, Chain, Error, ErrorKind, Escaped};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
-use super::connection::LIMIT;
-
-
-
 
 /// The number of receives that run at once. Each one needs an HTTP connection.
 const RECEIVES: usize = 64;
+
+/// The longest wait that SQS allows.
+const WAIT: Duration = Duration::from_secs(20);
 
 pub(super) struct SqsDriver {
     deliveries: Arc<Deliveries>,
@@ -144,14 +144,6 @@ impl Driver for SqsDriver {
     }
 }
 
-// JOINED: Waits for the messages of an empty queue with few requests.
-// JOINED:
-// JOINED: SQS can wait only by taking messages, and goes on with a request that its client has dropped. So each long poll ends
-// JOINED: in a separate task, which outlives the source. It requeues the messages that the source does not take.
-
-/// The longest wait that SQS allows.
-const WAIT: Duration = Duration::from_secs(20);
-
 type Messages = Vec<(Message, Token)>;
 
 #[derive(Clone)]
@@ -258,6 +250,3 @@ impl LongPoll {
         }
     }
 }
-
-
-

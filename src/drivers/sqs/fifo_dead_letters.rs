@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::sync::Mutex;
 
-use super::Properties;
-use super::connection::LIMIT;
-use super::deliveries::{BATCH, Deliveries, Token};
+use super::connection::{BATCH, LIMIT};
+use super::deliveries::{Deliveries, Token};
+use super::message::Properties;
 use crate::clock::{Clock, SystemClock, within};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};

@@ -1,24 +1,24 @@
 //! Converts messages to the format of SQS and back.
 
-use std::collections::{HashMap, BTreeMap};
-use std::time::{Duration, SystemTime};
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use aws_sdk_sqs::error::BuildError;
 use aws_sdk_sqs::primitives::Blob;
-use aws_sdk_sqs::types::{Message as SqsMessage, MessageAttributeValue, MessageSystemAttributeName as System};
+use aws_sdk_sqs::types::{
+    Message as SqsMessage, MessageAttributeValue, MessageSystemAttributeName as System,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
+use super::envelope;
 use super::names::Name;
-use super::{Properties, envelope};
+use crate::broker::Copying;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::{Body, json, DeadLetter};
-use crate::broker::Copying;
-
-
+use crate::source::{Body, DeadLetter, json};
 
 /// The attribute with the id. Without room for it, a header in the properties has this name.
 const ID: &str = "windlass-id";
@@ -47,6 +47,54 @@ pub(super) const TYPES: &str = "windlass-attribute-types";
 pub(super) const MAX_ATTRIBUTES: usize = 10;
 
 pub(super) type Attributes = HashMap<String, MessageAttributeValue>;
+
+/// The system attributes of a message. Received messages have them as [`metadata`](crate::Message::metadata).
+///
+/// Publishing uses only `trace_header`.
+///
+/// ```
+/// use windlass::{Message, sqs};
+///
+/// fn trace(message: &Message) -> Option<&str> {
+///     message.metadata::<sqs::Properties>()?.trace_header.as_deref()
+/// }
+/// ```
+#[derive(Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Properties {
+    /// The `AWSTraceHeader` of X-Ray.
+    pub trace_header: Option<String>,
+    /// The id that SQS has given this message. A copy, such as a redriven message, has another one.
+    pub message_id: Option<String>,
+    /// The deduplication id, on a FIFO queue. A copy has another one, because SQS would drop it otherwise.
+    pub deduplication_id: Option<String>,
+    /// The place of the message in its group, on a FIFO queue.
+    pub sequence_number: Option<u128>,
+    /// The time at which SQS has stored this message or copy.
+    pub sent_at: Option<SystemTime>,
+    /// The `MessageId` of SNS or the `id` of an event, if the [option](crate::source::Body) has opened an envelope.
+    pub envelope_id: Option<String>,
+    /// The data type of each header that was sent as an attribute.
+    pub(super) types: BTreeMap<String, String>,
+    /// The group, if another program has set it.
+    pub(super) group: Option<String>,
+    /// The body as it was sent, if the body of the message does not convert back to it.
+    pub(super) body: Option<String>,
+}
+
+/// Leaves out the body, which is private data.
+impl fmt::Debug for Properties {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Properties")
+            .field("trace_header", &self.trace_header)
+            .field("message_id", &self.message_id)
+            .field("deduplication_id", &self.deduplication_id)
+            .field("sequence_number", &self.sequence_number)
+            .field("sent_at", &self.sent_at)
+            .field("envelope_id", &self.envelope_id)
+            .finish_non_exhaustive()
+    }
+}
 
 fn is_allowed(text: &str) -> bool {
     !text.is_empty()
@@ -270,12 +318,6 @@ fn apply_own_headers(mut message: Message, queue: &str, has_id: bool, sent: &mut
     message.with_headers(headers).with_attempt(attempt)
 }
 
-
-// JOINED: Restores the form in which a message was sent, and decides what a copy leaves out if SQS has no room. Does no I/O.
-// JOINED:
-// JOINED: SQS allows 10 attributes and 1 MiB, which the producer may have used up. Then a copy gives up the additions of
-// JOINED: windlass, and never a part that the producer has set.
-
 /// A message, and those of its headers that are sent as attributes.
 pub(super) type Form = (Message, Attributes);
 
@@ -386,43 +428,6 @@ fn make_room(message: Message, mut native: Attributes) -> Result<Form> {
     Ok((message.with_header(TYPES, types), native))
 }
 
-
-// JOINED: The parts of a message of SQS that [`Message`](crate::Message) lacks.
-
-/// The system attributes of a message. Received messages have them as [`metadata`](crate::Message::metadata).
-///
-/// Publishing uses only `trace_header`.
-///
-/// ```
-/// use windlass::{Message, sqs};
-///
-/// fn trace(message: &Message) -> Option<&str> {
-///     message.metadata::<sqs::Properties>()?.trace_header.as_deref()
-/// }
-/// ```
-#[derive(Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Properties {
-    /// The `AWSTraceHeader` of X-Ray.
-    pub trace_header: Option<String>,
-    /// The id that SQS has given this message. A copy, such as a redriven message, has another one.
-    pub message_id: Option<String>,
-    /// The deduplication id, on a FIFO queue. A copy has another one, because SQS would drop it otherwise.
-    pub deduplication_id: Option<String>,
-    /// The place of the message in its group, on a FIFO queue.
-    pub sequence_number: Option<u128>,
-    /// The time at which SQS has stored this message or copy.
-    pub sent_at: Option<SystemTime>,
-    /// The `MessageId` of SNS or the `id` of an event, if the [option](crate::source::Body) has opened an envelope.
-    pub envelope_id: Option<String>,
-    /// The data type of each header that was sent as an attribute.
-    pub(super) types: BTreeMap<String, String>,
-    /// The group, if another program has set it.
-    pub(super) group: Option<String>,
-    /// The body as it was sent, if the body of the message does not convert back to it.
-    pub(super) body: Option<String>,
-}
-
 /// Returns the parts that a copy needs beside the body and the headers. `None` if there are none.
 #[cfg(feature = "json")]
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
@@ -454,20 +459,6 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
         }
     }
     Some(message.with_metadata(sent))
-}
-
-/// Leaves out the body, which is private data.
-impl fmt::Debug for Properties {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Properties")
-            .field("trace_header", &self.trace_header)
-            .field("message_id", &self.message_id)
-            .field("deduplication_id", &self.deduplication_id)
-            .field("sequence_number", &self.sequence_number)
-            .field("sent_at", &self.sent_at)
-            .field("envelope_id", &self.envelope_id)
-            .finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]
@@ -518,8 +509,6 @@ mod tests {
     }
 }
 
-
-
 #[test]
 fn a_dead_letter_loses_its_detail_and_then_its_kind_before_its_cause() {
     let names = [DeadLetter::DETAIL, DeadLetter::KIND, "windlass-cause"];
@@ -528,5 +517,3 @@ fn a_dead_letter_loses_its_detail_and_then_its_kind_before_its_cause() {
     let kept = Vec::from_iter(forms(&letter, false).unwrap().into_iter().map(kept));
     assert_eq!(kept[..4], [[true; 3], [false, true, true], [false, false, true], [false; 3]]);
 }
-
-

@@ -2,32 +2,32 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
+use aws_sdk_sqs::types::{
+    MessageSystemAttributeNameForSends as SystemName, MessageSystemAttributeValue as SystemValue,
+    SendMessageBatchRequestEntry as Entry,
+};
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use uuid::Uuid;
-use aws_sdk_sqs::types::{MessageSystemAttributeNameForSends as SystemName, MessageSystemAttributeValue as SystemValue, SendMessageBatchRequestEntry as Entry};
-use tokio::sync::Mutex;
 
-use super::connection::{Connection, LIMIT, Effect};
-use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, identifier, incomplete, size};
+use super::connection::{BATCH, Connection, Effect, LIMIT};
+use super::errors::{is_absent, is_unsent, of_reply};
+use super::message::{
+    self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, Properties, identifier, incomplete, size,
+};
 use super::names::Name;
-use super::Properties;
+use super::queue::Queue;
+use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{is_dead_letter_queue, missing};
-use crate::drivers::shared::publishing::batcher::{Batcher, Item as _, Item, Limits, Outlet};
+use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
 use crate::drivers::shared::publishing::deduplication::deduplication_id;
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::DeadLetter;
-use super::deliveries::BATCH;
-use super::errors::{is_absent, is_unsent, of_reply};
-use super::queue::Queue;
-use crate::clock::{Clock, SystemClock, after};
-
-
 
 /// The longest delay of a new message.
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
@@ -35,20 +35,17 @@ pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
 /// The limit for the body and the attributes of a message. A queue can only lower it.
 pub(super) const MAX_BYTES: usize = 1 << 20;
 
+const OPERATION: &str = "publish once";
+
+/// The time for which the setting of a queue is reused. Each request costs as much as a publish.
+const VALID: Duration = Duration::from_secs(60);
+
 /// The features of SQS that the user has turned on.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Features {
     pub(super) native_attributes: bool,
     pub(super) content_deduplication: bool,
     pub(super) only_short_polls: bool,
-}
-
-pub(super) struct Publisher {
-    features: Features,
-    new: Lane,
-    /// Separate, so that a burst of new messages delays no settlement.
-    copies: Lane,
-    scopes: Scopes,
 }
 
 /// A runtime and a queue. Runtimes share no batcher, because each can end by itself.
@@ -83,6 +80,14 @@ impl Lane {
         })?;
         self.batcher(queue).publish(draft).await.map_err(for_caller)
     }
+}
+
+pub(super) struct Publisher {
+    features: Features,
+    new: Lane,
+    /// Separate, so that a burst of new messages delays no settlement.
+    copies: Lane,
+    scopes: Scopes,
 }
 
 impl Publisher {
@@ -265,8 +270,6 @@ pub(super) fn seconds(duration: Duration) -> i32 {
     i32::try_from(seconds).unwrap_or(i32::MAX)
 }
 
-// JOINED: Sends the messages for one queue, alone or in a batch.
-
 /// The parts of a request that stores a message.
 #[derive(Clone)]
 pub(super) struct Draft {
@@ -436,24 +439,11 @@ impl Outlet for Sender {
     }
 }
 
-
-
-
-// JOINED: Refuses `publish_once` where SQS would not compare its key with those of all other messages.
-// JOINED:
-// JOINED: In high throughput mode, a FIFO queue [compares keys](https://github.com/localstack/localstack/pull/10274) only within a
-// JOINED: message group.
-
-const OPERATION: &str = "publish once";
-
-/// The time for which the setting of a queue is reused. Each request costs as much as a publish.
-const VALID: Duration = Duration::from_secs(60);
-
 /// The queues that deduplicate across groups, each with the end of that knowledge.
 ///
 /// The lock is fair, so that messages keep their order while one of them asks.
 #[derive(Default)]
-pub(super) struct Scopes(Mutex<HashMap<String, Instant>>);
+pub(super) struct Scopes(tokio::sync::Mutex<HashMap<String, Instant>>);
 
 impl Scopes {
     /// Returns an error if a key would count only within its group. A role that may not read the setting passes.
@@ -475,6 +465,3 @@ impl Scopes {
         Ok(())
     }
 }
-
-
-

@@ -2,21 +2,31 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use aws_sdk_sqs::types::{QueueAttributeName as Attribute, QueueAttributeName};
-use serde_json::Value;
 use aws_sdk_sqs::error::ProvideErrorMetadata;
+use aws_sdk_sqs::types::QueueAttributeName as Attribute;
+use serde_json::Value;
 
 use super::connection::{Connection, Effect};
 use super::errors::{is_denial, is_out_of_reach};
 use super::names::Name;
 use crate::broker::QueueStats;
-use crate::error::{Error, ErrorKind, Result};
 use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Error, ErrorKind, Result};
 
+pub(super) const CREATE: &str = "create queue";
 
+/// The time for which SQS keeps a message, in seconds: 14 days, the longest.
+const RETENTION: &str = "1209600";
+
+/// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
+const NAME_LIMIT: Duration = Duration::from_secs(75);
+const NAME_PAUSE: Duration = Duration::from_secs(3);
+
+const PURGE_LIMIT: Duration = Duration::from_secs(75);
+const PURGE_PAUSE: Duration = Duration::from_secs(3);
 
 /// The redrive policy of a queue.
 #[derive(Clone, Default, PartialEq)]
@@ -147,17 +157,6 @@ fn read_policy(queue: Name<'_>, text: &str) -> Option<Policy> {
     Some(Policy::Moves { target, receives })
 }
 
-// JOINED: Creates a queue.
-
-pub(super) const CREATE: &str = "create queue";
-
-/// The time for which SQS keeps a message, in seconds: 14 days, the longest.
-const RETENTION: &str = "1209600";
-
-/// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
-const NAME_LIMIT: Duration = Duration::from_secs(75);
-const NAME_PAUSE: Duration = Duration::from_secs(3);
-
 /// Creates a queue, or accepts the one that exists.
 pub(super) async fn create(connection: &Connection, queue: &str) -> Result<()> {
     create_by(connection, queue, SystemClock.now() + NAME_LIMIT).await
@@ -171,7 +170,7 @@ pub(super) async fn create_now(connection: &Connection, queue: &str) -> Result<(
 async fn create_by(connection: &Connection, queue: &str, end: Instant) -> Result<()> {
     let name = Name::new(queue);
     let refusal = if name.is_plain() {
-        match Box::pin(request(connection, queue, end)).await {
+        match Box::pin(request_creation(connection, queue, end)).await {
             Err(error) if is_denial(&error) => error,
             created => return created,
         }
@@ -189,14 +188,14 @@ async fn create_by(connection: &Connection, queue: &str, end: Instant) -> Result
 }
 
 /// Sends `CreateQueue`, and waits until the queue can be used.
-async fn request(connection: &Connection, queue: &str, end: Instant) -> Result<()> {
+async fn request_creation(connection: &Connection, queue: &str, end: Instant) -> Result<()> {
     let name = Name::new(queue);
     let create = || {
         connection.call(CREATE, queue, Effect::Idempotent, |client| {
             let request = client.create_queue().queue_name(name.native());
-            let mut request = request.attributes(QueueAttributeName::MessageRetentionPeriod, RETENTION);
+            let mut request = request.attributes(Attribute::MessageRetentionPeriod, RETENTION);
             if name.is_fifo() {
-                request = request.attributes(QueueAttributeName::FifoQueue, "true");
+                request = request.attributes(Attribute::FifoQueue, "true");
             }
             async move {
                 let Err(error) = request.send().await else { return Ok(true) };
@@ -229,29 +228,21 @@ async fn request(connection: &Connection, queue: &str, end: Instant) -> Result<(
     }
 }
 
-
-
-
-// JOINED: Empties a queue. SQS accepts only one `PurgeQueue` in 60 s.
-
-const LIMIT: Duration = Duration::from_secs(75);
-const PAUSE: Duration = Duration::from_secs(3);
-
 /// An earlier purge does not promise to delete later messages. So this waits until they are gone, or SQS accepts another.
 pub(super) async fn purge(queue: &Queue) -> Result<()> {
-    let end = after(SystemClock.now(), LIMIT);
+    let end = after(SystemClock.now(), PURGE_LIMIT);
     let mut has_warned = false;
-    while !request(queue, end).await? && has_messages(queue).await? {
+    while !request_purge(queue, end).await? && has_messages(queue).await? {
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(target: "windlass::sqs", queue = queue.text, "waiting up to a minute, because SQS is still purging the queue");
         }
-        SystemClock.sleep(PAUSE).await;
+        SystemClock.sleep(PURGE_PAUSE).await;
     }
     Ok(())
 }
 
 /// Returns false if another purge is in progress. After `end`, that is an error.
-async fn request(queue: &Queue, end: Instant) -> Result<bool> {
+async fn request_purge(queue: &Queue, end: Instant) -> Result<bool> {
     let was_sent = AtomicBool::new(false);
     let sent = queue.connection.call(queue.operation, &queue.text, Effect::Idempotent, |client| {
         let request = client.purge_queue().queue_url(&queue.url);
@@ -270,6 +261,3 @@ async fn has_messages(queue: &Queue) -> Result<bool> {
     let stats = queue.stats().await?;
     Ok(stats.ready > 0 || stats.delayed > Some(0) || stats.in_flight > Some(0))
 }
-
-
-

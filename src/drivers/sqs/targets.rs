@@ -1,8 +1,8 @@
 //! Decides which queue has the dead letters of another one.
 
-use super::queue::{create_now, Policy, Queue};
 use super::errors::is_denial;
 use super::names::Name;
+use super::queue::{Policy, Queue, create_now};
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;

@@ -1,32 +1,33 @@
 //! Looks at the topics of all sources, on one thread: finds the faults and stalls of feeds, and retries that no member reads.
 
+use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::drivers::kafka::clients::{Clients, Inspector, ByPartition};
+use super::{Consumers, Retries, Survey};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::kafka::clients::{Clients, Inspector};
 use crate::drivers::kafka::feed::Feed;
-use super::{Retries, Survey};
+use crate::drivers::kafka::names::ByPartition;
 use crate::drivers::kafka::threads::Thread;
 use crate::drivers::kafka::{LOG, corruption};
-use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
-
-
-
-
 
 /// The time between two looks at the feeds, and between two at the retries.
 const FEED_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The time between two searches, and that for which a partition must stand still.
+const INTERVAL: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(20);
+
 /// A running watcher. Dropping this ends it.
-pub(in crate::drivers::kafka) struct Watcher {
+pub(super) struct Watcher {
     subjects: Arc<Subjects>,
     thread: Thread,
 }
@@ -40,8 +41,8 @@ struct Subjects {
 
 impl Watcher {
     /// Returns the watcher of a broker, and starts it if necessary.
-    pub(in crate::drivers::kafka) fn get(clients: &Arc<Clients>) -> Result<Arc<Self>> {
-        let mut slot = clients.watcher.lock();
+    pub(super) fn get(Consumers { clients, watcher, .. }: &Consumers) -> Result<Arc<Self>> {
+        let mut slot = watcher.lock();
         if let Some(watcher) = slot.upgrade().filter(|watcher| !watcher.thread.has_ended()) {
             return Ok(watcher);
         }
@@ -53,17 +54,17 @@ impl Watcher {
         Ok(watcher)
     }
 
-    pub(in crate::drivers::kafka) fn watch_feed(&self, feed: &Arc<Feed>) {
+    pub(super) fn watch_feed(&self, feed: &Arc<Feed>) {
         self.subjects.feeds.lock().push(Arc::downgrade(feed));
     }
 
-    pub(in crate::drivers::kafka) fn watch_retries(&self, retries: &Arc<Retries>) {
+    pub(super) fn watch_retries(&self, retries: &Arc<Retries>) {
         self.subjects.new_retries.lock().push(Arc::downgrade(retries));
         self.expect_retries();
     }
 
     /// Looks at the retries now.
-    pub(in crate::drivers::kafka) fn expect_retries(&self) {
+    pub(super) fn expect_retries(&self) {
         self.subjects.expects_retries.store(true, SeqCst);
         self.thread.wake();
     }
@@ -136,15 +137,8 @@ fn survey(inspector: Inspector<'_>, surveys: &mut Vec<(Weak<Retries>, Survey)>) 
     result
 }
 
-// JOINED: Finds partitions that have records, but deliver none. The client reports neither an open transaction nor a missing
-// JOINED: leader as an error.
-
-/// The time between two searches, and that for which a partition must stand still.
-const INTERVAL: Duration = Duration::from_secs(10);
-const LIMIT: Duration = Duration::from_secs(20);
-
 #[derive(Default)]
-pub(in crate::drivers::kafka) struct Stalls {
+pub(super) struct Stalls {
     search_at: Option<Instant>,
     /// The time since which each group has awaited an offset that exists, by group, topic, partition and offset.
     since: HashMap<(String, String, i32, i64), Instant>,
@@ -152,7 +146,7 @@ pub(in crate::drivers::kafka) struct Stalls {
 
 impl Stalls {
     /// Sets [`Feed::withheld`] if a search is due. Blocks.
-    pub(in crate::drivers::kafka) fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
+    pub(super) fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
         let now = SystemClock.now();
         if now < *self.search_at.get_or_insert(after(now, INTERVAL)) {
             return Ok(());
@@ -192,6 +186,3 @@ fn confirm(inspector: Inspector<'_>, feed: &Feed, mut offsets: ByPartition<i64>)
     offsets.retain(|id, offset| stored.get(id).is_none_or(|stored| stored.start.max(*offset) < stored.end));
     Ok(offsets)
 }
-
-
-

@@ -6,10 +6,9 @@
 
 use std::time::SystemTime;
 
-use super::partition::{Flow, Partition, Room, Token, Ownership};
-use crate::drivers::kafka::clients::ByPartition;
+use super::partition::{Flow, Ownership, Partition, Room, Token};
+use crate::drivers::kafka::names::ByPartition;
 use crate::source::PartitionLimits;
-
 
 /// The size of available records from which the fetcher waits.
 const ENOUGH: usize = 2 << 20;
@@ -137,11 +136,6 @@ fn take_share(
     must_count
 }
 
-// JOINED: Divides the prefetch of a consumer with keys among its partitions. Does no I/O.
-// JOINED:
-// JOINED: Records that wait for a busy key could fill the whole prefetch, and stop all other partitions. So each partition has
-// JOINED: a reserve, even while it is empty. The rest is a common pool, so that one partition can still be read far ahead.
-
 /// The room for the partitions of a source during one fetch.
 pub(in crate::drivers::kafka) struct Shares {
     /// The reserve of each partition.
@@ -183,6 +177,3 @@ impl Shares {
         self.pool = self.pool.minus(taken.minus(reserve));
     }
 }
-
-
-

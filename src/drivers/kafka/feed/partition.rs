@@ -1,23 +1,22 @@
 //! The records and the progress of one assigned partition. Does no I/O, and takes the time as an argument.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Weak};
-use std::time::SystemTime;
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Weak};
+use std::time::{Instant, SystemTime};
 
 use uuid::Uuid;
 
-use super::{Feed, Room, stale};
+use super::{Feed, stale};
 use crate::drivers::kafka::checkpoint::Checkpoint;
-use crate::drivers::kafka::corruption::Corruption;
 use crate::drivers::kafka::message::{Incoming, Stored};
 use crate::drivers::kafka::names::{Role, Topic};
+use crate::drivers::kafka::signals::BadBatch;
 use crate::engine::WaitingRetry;
 use crate::error::Result;
 use crate::message::Message;
-
 
 /// The memory of a record besides its content.
 const OVERHEAD: usize = 300;
@@ -70,6 +69,15 @@ pub(in crate::drivers::kafka) enum Flow {
     Stopped,
     Running,
     Paused,
+}
+
+/// The batch at which a partition has stopped.
+#[derive(Clone)]
+pub(in crate::drivers::kafka) struct Corruption {
+    pub(in crate::drivers::kafka) batch: BadBatch,
+    /// The first offset after the batch, once it is known.
+    pub(in crate::drivers::kafka) end: Option<i64>,
+    pub(in crate::drivers::kafka) recheck_at: Instant,
 }
 
 /// Each record below `position` is finished, in flight, in `ready` or in `delayed`. Dropping this loses its tokens.
@@ -317,9 +325,6 @@ impl Drop for Partition {
     }
 }
 
-
-// JOINED: Ties a delivery to the time in which this member owns its partition.
-
 /// One assignment of a partition. If the partition returns, it gets another one.
 ///
 /// After [`revoke`](Self::revoke), no delivery comes into use. So a rebalance can wait for the others.
@@ -456,8 +461,9 @@ impl Token {
         self.0.ownership.feed.upgrade().filter(|_| !self.is_lost()).ok_or_else(stale)
     }
 
-    pub(crate) fn identity(&self) -> Uuid {
-        self.0.entry.stored.identity
+    /// Returns the partition and the identity of the record, if it was read from a dead-letter topic.
+    pub(in crate::drivers::kafka) fn dead_letter(&self) -> Option<(i32, Uuid)> {
+        (self.role() == Role::DeadLetters).then(|| (self.partition(), self.0.entry.stored.identity))
     }
 
     pub(in crate::drivers::kafka) fn role(&self) -> Role {
@@ -599,5 +605,3 @@ mod tests {
         assert!(!partition.needs_commit());
     }
 }
-
-

@@ -1,45 +1,39 @@
 //! Polls the consumer of a member, keeps its subscription up to date, and replaces it if it fails.
 
-
-pub(super) mod committer;
-mod watchdog;
+mod committer;
 mod orphans;
+mod watchdog;
 
-
-use std::collections::{HashMap, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{Scope, Thread};
 use std::time::{Duration, Instant};
-use std::sync::atomic::AtomicBool;
 
-use rdkafka::consumer::{Consumer as _, BaseConsumer, ConsumerContext, RebalanceProtocol};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use tokio_util::sync::CancellationToken;
 use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::types::RDKafkaRespErr;
+use tokio_util::sync::CancellationToken;
 
+use self::committer::Committer;
 use self::orphans::Orphans;
 use super::{SILENCE_LIMIT, Shared, Status};
-use self::committer::Committer;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::kafka::LOG;
-use crate::drivers::kafka::clients::{Clients, Inspector, without, ByPartition, bounds};
-use crate::drivers::kafka::connection::{partitions, Context, persist};
+use crate::drivers::kafka::browse::Reader;
+use crate::drivers::kafka::checkpoint::Checkpoint;
+use crate::drivers::kafka::clients::{Clients, Inspector, bounds, without};
+use crate::drivers::kafka::connection::{Context, partitions, persist};
 use crate::drivers::kafka::errors::Request;
+use crate::drivers::kafka::feed::{Feed, Partition};
+use crate::drivers::kafka::names::{ByPartition, Role};
+use crate::drivers::kafka::options::Start;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, pause};
 use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::drivers::kafka::browse::Reader;
-use crate::drivers::kafka::checkpoint::Checkpoint;
-use crate::drivers::kafka::feed::{Feed, Partition};
-use crate::drivers::kafka::names::Role;
-use crate::drivers::kafka::options::Start;
-
-
-
-
 
 /// The strategies to propose in turn. A client cannot propose both, and a group refuses one that a member lacks.
 const STRATEGIES: [&str; 2] = ["cooperative-sticky", "range,roundrobin"];
@@ -62,6 +56,17 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 ///
 /// A replica that hangs holds up commits for up to 30 s (`replica.lag.time.max.ms`), and that passes by itself.
 const SLOW_COMMITS: Duration = Duration::from_secs(30);
+
+/// The time limit for finding the ends at which a new group starts.
+const START_LIMIT: Duration = Duration::from_secs(8);
+
+/// The number of accepted heartbeats after which a member without partitions has joined. The first often brings none.
+const SPARE_HEARTBEATS: u64 = 2;
+
+type Consumer = BaseConsumer<Context<Group>>;
+
+/// The numbers of some partitions, by topic.
+type ByTopic = BTreeMap<String, BTreeSet<i32>>;
 
 /// The reason why a consumer cannot go on.
 enum End {
@@ -307,7 +312,7 @@ impl Session<'_> {
             self.outdated_since = None;
             return Ok(());
         }
-        let others_follow = self.inspector.clients.members.opening.load(SeqCst) > 0
+        let others_follow = self.shared.opening.load(SeqCst) > 0
             || !self.subscribed.is_empty() && now < after(roster.changed_at, QUIET);
         if others_follow && now < after(*self.outdated_since.get_or_insert(now), GATHER_LIMIT) {
             return Ok(());
@@ -453,79 +458,31 @@ impl Session<'_> {
     }
 }
 
-// JOINED: Takes over partitions, and gives them away. The callback runs inside a poll, and the group waits for it.
-
-/// The time limit for finding the ends at which a new group starts.
-const START_LIMIT: Duration = Duration::from_secs(8);
-
-/// The number of accepted heartbeats after which a member without partitions has joined. The first often brings none.
-const SPARE_HEARTBEATS: u64 = 2;
-
-pub(super) type Consumer = BaseConsumer<Context<Group>>;
-
-/// The numbers of some partitions, by topic.
-type ByTopic = BTreeMap<String, BTreeSet<i32>>;
-
 /// The state that the callbacks of a consumer need.
-pub(super) struct Group {
-    pub(super) clients: Arc<Clients>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) stop: CancellationToken,
-    pub(super) request_timeout: Duration,
-    pub(super) committer: Mutex<Committer>,
+struct Group {
+    clients: Arc<Clients>,
+    shared: Arc<Shared>,
+    stop: CancellationToken,
+    request_timeout: Duration,
+    committer: Mutex<Committer>,
     /// The partitions that the group has assigned to this member. No topic has an empty set.
-    pub(super) owned: Mutex<ByTopic>,
+    owned: Mutex<ByTopic>,
     /// Set at the end of each rebalance.
-    pub(super) is_assigned: AtomicBool,
+    is_assigned: AtomicBool,
     /// The time at which the group has dropped this member, until it has joined again.
-    pub(super) lost_at: Mutex<Option<Instant>>,
+    lost_at: Mutex<Option<Instant>>,
     /// The count of heartbeats from which the member is a spare one. `None` once it has an assignment.
     spare_from: Mutex<Option<u64>>,
     /// The reason why the consumer must be replaced.
-    pub(super) failure: Mutex<Option<Error>>,
+    failure: Mutex<Option<Error>>,
     /// Set before the consumer is closed or dropped.
-    pub(super) is_closing: AtomicBool,
+    is_closing: AtomicBool,
     /// Set once librdkafka waits for no further callback. It then ends at any time, and a call can hang or abort.
     is_released: AtomicBool,
 }
 
-impl ConsumerContext for Context<Group> {
-    fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
-        let (group, mut moved) = (&self.inner, ByTopic::new());
-        if group.is_released.load(SeqCst) {
-            return;
-        }
-        for element in partitions.elements() {
-            moved.entry(element.topic().into()).or_default().insert(element.partition());
-        }
-        // librdkafka needs an answer. With an empty one, this client fetches nothing.
-        let (none, is_cooperative) = (
-            TopicPartitionList::new(),
-            matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative),
-        );
-        // A close adds its own event behind one that is pending, but takes the first answer as giving up all partitions.
-        // That holds for both protocols.
-        let is_last = is_cooperative && group.is_closing.load(SeqCst);
-        if is_last {
-            moved = group.owned.lock().clone();
-            group.is_released.store(true, SeqCst);
-        }
-        let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS && !is_last {
-            self.signals.note_assignment();
-            group.assign(moved);
-            if is_cooperative { consumer.incremental_assign(&none) } else { consumer.assign(&none) }
-        } else {
-            group.revoke(consumer, &moved, self.cluster.options.revoke_limit);
-            if is_cooperative { consumer.incremental_unassign(&none) } else { consumer.unassign() }
-        };
-        if let Err(error) = answered {
-            *group.failure.lock() = Some(Request::read("receive", &group.shared.first).failed(error));
-        }
-    }
-}
-
 impl Group {
-    pub(super) fn new(
+    fn new(
         clients: &Arc<Clients>,
         shared: &Arc<Shared>,
         request_timeout: Duration,
@@ -547,12 +504,12 @@ impl Group {
         }
     }
 
-    pub(super) fn owned(&self, feed: &Feed) -> Vec<i32> {
+    fn owned(&self, feed: &Feed) -> Vec<i32> {
         self.owned.lock().get(&feed.topic.name).into_iter().flatten().copied().collect()
     }
 
     /// Ends the join of a member that gets no partitions. With the new protocol, librdkafka reports no empty assignment.
-    pub(super) fn note_heartbeats(&self, count: u64) {
+    fn note_heartbeats(&self, count: u64) {
         if self.spare_from.lock().is_some_and(|needed| count >= needed) {
             self.assign(ByTopic::new());
         }
@@ -640,13 +597,43 @@ impl Group {
     }
 }
 
+impl ConsumerContext for Context<Group> {
+    fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
+        let (group, mut moved) = (&self.inner, ByTopic::new());
+        if group.is_released.load(SeqCst) {
+            return;
+        }
+        for element in partitions.elements() {
+            moved.entry(element.topic().into()).or_default().insert(element.partition());
+        }
+        // librdkafka needs an answer. With an empty one, this client fetches nothing.
+        let (none, is_cooperative) = (
+            TopicPartitionList::new(),
+            matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative),
+        );
+        // A close adds its own event behind one that is pending, but takes the first answer as giving up all partitions.
+        // That holds for both protocols.
+        let is_last = is_cooperative && group.is_closing.load(SeqCst);
+        if is_last {
+            moved = group.owned.lock().clone();
+            group.is_released.store(true, SeqCst);
+        }
+        let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS && !is_last {
+            self.signals.note_assignment();
+            group.assign(moved);
+            if is_cooperative { consumer.incremental_assign(&none) } else { consumer.assign(&none) }
+        } else {
+            group.revoke(consumer, &moved, self.cluster.options.revoke_limit);
+            if is_cooperative { consumer.incremental_unassign(&none) } else { consumer.unassign() }
+        };
+        if let Err(error) = answered {
+            *group.failure.lock() = Some(Request::read("receive", &group.shared.first).failed(error));
+        }
+    }
+}
+
 /// Finds the progress of the group in partitions of this member, and adds them to their feed.
-pub(super) fn load(
-    consumer: &Consumer,
-    inspector: Inspector<'_>,
-    feed: &Arc<Feed>,
-    ids: &[i32],
-) -> Result<()> {
+fn load(consumer: &Consumer, inspector: Inspector<'_>, feed: &Arc<Feed>, ids: &[i32]) -> Result<()> {
     let topic = &feed.topic;
     if topic.role == Role::DeadLetters {
         let mut all = Reader { inspector, topic }.progress()?;
@@ -683,6 +670,3 @@ pub(super) fn load(
     feed.add(checkpoints, &ends);
     Ok(())
 }
-
-
-

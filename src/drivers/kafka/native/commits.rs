@@ -7,10 +7,11 @@ use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientContext, Offset, TopicPartitionList, bindings as rd};
 
-use super::{Owned, Patience, check, failed, prepare, present, wait};
+use super::{
+    Owned, Patience, check, failed, prepare, present, rd_kafka_commit, rd_kafka_error_code,
+    rd_kafka_event_error, to_result, wait,
+};
 use crate::drivers::kafka::cached::Borrowed;
-
-
 
 /// The longest time limit that librdkafka accepts for a request to the coordinator of any group.
 ///
@@ -52,13 +53,13 @@ pub(in crate::drivers::kafka) fn read<C: ConsumerContext>(
         // An open transaction of another member may be about to change its commit.
         let refusal = rd::rd_kafka_AdminOptions_set_require_stable_offsets(options.0, 1);
         if let Ok(error) = Owned::new(refusal, rd::rd_kafka_error_destroy) {
-            check(native::rd_kafka_error_code(error.0))?;
+            check(rd_kafka_error_code(error.0))?;
         }
         let request = rd::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr());
         let mut request = Owned::new(request, rd::rd_kafka_ListConsumerGroupOffsets_destroy)?;
         rd::rd_kafka_ListConsumerGroupOffsets(client.native_ptr(), &raw mut request.0, 1, options.0, queue.0);
         let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
-        check(native::rd_kafka_event_error(event.0))?;
+        check(rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_ListConsumerGroupOffsets_result(event.0))?;
         let mut count = 0;
         let groups = rd::rd_kafka_ListConsumerGroupOffsets_result_groups(result, &raw mut count);
@@ -89,7 +90,7 @@ pub(in crate::drivers::kafka) fn write<C: ConsumerContext>(
             queue.0,
         );
         let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
-        check(native::rd_kafka_event_error(event.0))?;
+        check(rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_AlterConsumerGroupOffsets_result(event.0))?;
         let mut count = 0;
         let groups = rd::rd_kafka_AlterConsumerGroupOffsets_result_groups(result, &raw mut count);
@@ -103,8 +104,8 @@ pub(in crate::drivers::kafka) fn write_as_member<C: ClientContext>(
     offsets: &TopicPartitionList,
 ) -> KafkaResult<()> {
     // SAFETY: Both are alive during the call, which copies the list. A client without a group gets an error.
-    let code = unsafe { native::rd_kafka_commit(client.native_ptr(), offsets.ptr(), 0) };
-    native::to_result(code).map_err(KafkaError::ConsumerCommit)
+    let code = unsafe { rd_kafka_commit(client.native_ptr(), offsets.ptr(), 0) };
+    to_result(code).map_err(KafkaError::ConsumerCommit)
 }
 
 /// # Safety
@@ -119,7 +120,7 @@ unsafe fn read_group(groups: *mut *const rd::rd_kafka_group_result_t, count: usi
         let group = present(*groups)?;
         let error = rd::rd_kafka_group_result_error(group);
         if !error.is_null() {
-            check(native::rd_kafka_error_code(error))?;
+            check(rd_kafka_error_code(error))?;
         }
         read_list(rd::rd_kafka_group_result_partitions(group))
     }

@@ -13,8 +13,6 @@ use rdkafka::{ClientContext, bindings as rd};
 
 use super::{Owned, Queue};
 
-
-
 /// The levels in the order of their numbers, without the last one.
 const LEVELS: [Level; 7] =
     [Level::Emerg, Level::Alert, Level::Critical, Level::Error, Level::Warning, Level::Notice, Level::Info];

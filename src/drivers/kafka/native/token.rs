@@ -6,11 +6,19 @@ use rdkafka::ClientContext;
 use rdkafka::bindings::rd_kafka_oauthbearer_set_token;
 use rdkafka::client::Client;
 
-use crate::drivers::kafka::login::ClientToken;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The broker takes the principal from the token.
 const PRINCIPAL: &CStr = c"windlass";
+
+/// A token, as a client gets it.
+pub(in crate::drivers::kafka) struct ClientToken<'a> {
+    pub(in crate::drivers::kafka) text: String,
+    /// In milliseconds since the Unix epoch.
+    pub(in crate::drivers::kafka) expires_at_ms: i64,
+    /// Keys and values in turn.
+    pub(in crate::drivers::kafka) extensions: &'a [CString],
+}
 
 /// Sets the token for the next logins of a client.
 pub(in crate::drivers::kafka) fn set_token(

@@ -9,9 +9,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::{ClientContext, bindings as rd};
 use uuid::Uuid;
 
-use super::{Owned, check, prepare, present, wait};
-
-
+use super::{Owned, check, prepare, present, rd_kafka_error_code, rd_kafka_event_error, wait};
 
 /// Returns the id or the error of each topic. Blocks. The names must differ.
 pub(in crate::drivers::kafka) fn topic_ids<C: ClientContext>(
@@ -29,12 +27,12 @@ pub(in crate::drivers::kafka) fn topic_ids<C: ClientContext>(
         let topics = Owned::new(topics, rd::rd_kafka_TopicCollection_destroy)?;
         rd::rd_kafka_DescribeTopics(client.native_ptr(), topics.0, options.0, queue.0);
         let (event, mut count) = (wait(&queue, None)?, 0);
-        check(native::rd_kafka_event_error(event.0))?;
+        check(rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_DescribeTopics_result(event.0))?;
         let all = rd::rd_kafka_DescribeTopics_result_topics(result, &raw mut count);
         for topic in (0..count).map(|index| *all.add(index)).filter(|topic| !topic.is_null()) {
             let error = rd::rd_kafka_TopicDescription_error(topic);
-            let found = if error.is_null() { Ok(()) } else { check(native::rd_kafka_error_code(error)) };
+            let found = if error.is_null() { Ok(()) } else { check(rd_kafka_error_code(error)) };
             let id = found.and_then(|()| present(rd::rd_kafka_TopicDescription_topic_id(topic))).map(|id| {
                 let high = rd::rd_kafka_Uuid_most_significant_bits(id).cast_unsigned();
                 Uuid::from_u64_pair(high, rd::rd_kafka_Uuid_least_significant_bits(id).cast_unsigned())

@@ -3,74 +3,30 @@
 //! Kafka accepts a commit for the partition of another member, and one that goes back. So one lock covers reading the
 //! checkpoints and committing them, and a rebalance takes that lock before it gives a partition away.
 
-use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
-use tokio::sync::oneshot;
 
 use super::{Consumer, Group};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
+use crate::drivers::kafka::clients::Inspector;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Ownership};
-use crate::drivers::kafka::clients::Inspector;
 use crate::drivers::kafka::native::commits::write_as_member;
 use crate::drivers::kafka::options::RENEWAL_INTERVAL;
-use crate::drivers::kafka::threads::panicked;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-
-
-
 
 /// The time between warnings while commits fail. They do so in each rebalance, so the first failure gets none.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-type Waiter = oneshot::Sender<Result<()>>;
-
-/// The callers that wait for the next commit.
-#[derive(Default)]
-pub(in crate::drivers::kafka::member) struct Requests {
-    waiters: Mutex<Vec<Waiter>>,
-    changed: Condvar,
-    /// The start of the first commit that has not succeeded yet.
-    pending_since: Mutex<Option<Instant>>,
-    /// The error of the last commit.
-    pub(in crate::drivers::kafka::member) failure: Mutex<Option<Error>>,
-}
-
-impl Requests {
-    /// Starts a commit now, and returns its result.
-    pub(in crate::drivers::kafka::member) fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
-        let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
-        waiters.retain(|waiter| !waiter.is_closed());
-        waiters.push(waiter);
-        self.changed.notify_one();
-        async { result.await.map_err(|_| panicked())? }
-    }
-
-    /// Returns the time for which the member has waited for the coordinator to reply.
-    pub(in crate::drivers::kafka::member) fn age(&self) -> Duration {
-        self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
-    }
-
-    /// Waits for the time of the next commit.
-    fn next(&self, interval: Duration) -> Vec<Waiter> {
-        let mut waiters = self.waiters.lock();
-        self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);
-        take(&mut waiters)
-    }
-}
-
 /// Commits at intervals and on request, until the member `has_ended`.
-pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
+pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     let (group, options) = (&consumer.context().inner, &consumer.context().cluster.options);
     let mut renew_at = after(SystemClock.now(), RENEWAL_INTERVAL);
     loop {
@@ -100,7 +56,7 @@ pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, has_ended: imp
     }
 }
 
-pub(in crate::drivers::kafka::member) struct Committer {
+pub(super) struct Committer {
     /// The longest metadata to send, and the longest that the broker has accepted.
     limit: usize,
     accepted: usize,
@@ -115,12 +71,12 @@ struct Change<'a> {
 }
 
 impl Committer {
-    pub(in crate::drivers::kafka::member) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { limit: LONGEST_TEXT, accepted: 0, warn_at: None }
     }
 
     /// Commits the partitions that have changed. Blocks, and can do so until a coordinator that has died is replaced.
-    pub(in crate::drivers::kafka::member) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
+    pub(super) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
         let group @ Group { shared, .. } = &consumer.context().inner;
         identify_before_renewal(group, feeds);
         shared.commits.pending_since.lock().get_or_insert(SystemClock.now());

@@ -10,12 +10,10 @@ use std::time::{Duration, Instant};
 use super::Group;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
-use crate::drivers::kafka::feed::Feed;
 use crate::drivers::kafka::clients::{Inspector, without};
+use crate::drivers::kafka::feed::Feed;
 use crate::drivers::kafka::names::Role;
 use crate::error::{Chain, Escaped, Result};
-
-
 
 /// The time that a group gets to assign a partition by itself, and its new owner to commit.
 const GRACE: Duration = Duration::from_secs(5);
@@ -32,7 +30,11 @@ pub(in crate::drivers::kafka::member) struct Orphans {
 
 impl Orphans {
     /// Returns true if the member must leave the group, and join it again. Blocks if a search is due.
-    pub(in crate::drivers::kafka::member) fn needs_rebalance(&mut self, group: &Group, inspector: Inspector<'_>) -> bool {
+    pub(in crate::drivers::kafka::member) fn needs_rebalance(
+        &mut self,
+        group: &Group,
+        inspector: Inspector<'_>,
+    ) -> bool {
         let interval = inspector.clients.cluster.options.refresh_interval();
         if SystemClock.now() < *self.search_at.get_or_insert(after(SystemClock.now(), interval.min(GRACE))) {
             return false;

@@ -15,10 +15,6 @@ use crate::drivers::kafka::connection::Context;
 use crate::drivers::kafka::threads::{TICK, pause};
 use crate::error::Escaped;
 
-
-
-
-
 /// Suspends the feeds of a member while it has no session, until it has `ended`. The session resumes them.
 pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, ended: &CancellationToken) {
     let context = &**consumer.context();
