@@ -15,7 +15,7 @@ use crate::drivers::shared::memo::Memo;
 use crate::error::{Chain, Escaped, Result};
 
 /// The time limit for describing a group. The request waits for all brokers, so it fails while one is down.
-const LIMIT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The subscription of each member of a group. `None` if they are unknown.
 pub(super) type Subscriptions = Memo<Option<Vec<Vec<u8>>>>;
@@ -51,7 +51,7 @@ pub(super) async fn remark(
 async fn describe(clients: &Arc<Clients>, topic: Topic) -> Option<Vec<Vec<u8>>> {
     let described = clients.inspect("stats", move |inspector| {
         inspector.once().ask(&topic, |client, _| {
-            let list = client.fetch_group_list(Some(&topic.group), LIMIT);
+            let list = client.fetch_group_list(Some(&topic.group), TIMEOUT);
             list.map(|list| read(&list)).map_err(|error| Request::read("stats", &topic).failed(error))
         })
     });

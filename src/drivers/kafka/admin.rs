@@ -13,8 +13,8 @@ use super::connection::{Cluster, Context};
 use super::copies::{CLASSES, LONGEST_DELAY};
 use super::errors::Request;
 use super::names::Role;
-use super::options::{REQUEST_LIMIT, Sasl};
-use super::threads::{TICK, Thread, end_here};
+use super::options::{REQUEST_TIMEOUT, Sasl};
+use super::threads::{TICK, Thread, drop_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
 
@@ -27,10 +27,10 @@ const DEFAULT: i32 = -1;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time limit for reading settings that a caller can do without. Some compatible brokers never send them.
-pub(super) const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The preferred size limit, unless the main topic needs more.
-const ROOM: i64 = 8 << 20;
+const PREFERRED_MAX_BYTES: i64 = 8 << 20;
 
 const WEEK_MS: i64 = LONGEST_DELAY.as_millis() as i64;
 const MONTH_MS: i64 = 30 * 86_400_000;
@@ -52,7 +52,7 @@ const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topi
 pub(super) const MIN_IN_SYNC: &str = "min.insync.replicas";
 
 /// The fewest replicas that can do without one broker, and still store each record twice before it is confirmed.
-const SAFE: i64 = 3;
+const SAFE_REPLICAS: i64 = 3;
 
 type Client = AdminClient<Context<()>>;
 
@@ -68,13 +68,13 @@ impl Settings {
 
 /// A topic to create.
 #[derive(Clone, Copy)]
-pub(super) struct Shape<'a> {
+pub(super) struct TopicSpec<'a> {
     pub(super) name: &'a str,
     pub(super) role: Role,
     partitions: i32,
 }
 
-impl<'a> Shape<'a> {
+impl<'a> TopicSpec<'a> {
     pub(super) fn new(name: &'a str, role: Role) -> Self {
         let partitions = match role {
             Role::Main => DEFAULT,
@@ -106,7 +106,7 @@ impl Admin {
                 if shared.options.sasl == Sasl::Token {
                     renew_tokens(&client, stop);
                 }
-                end_here(client);
+                drop_here(client);
             }
         });
         started.await.map(|(client, _thread)| Self { client, _thread })
@@ -123,19 +123,19 @@ impl Admin {
     /// If the cluster's policy refuses that room, the topic gets lower limits, with a warning.
     pub(super) async fn create(
         &self,
-        topic: Shape<'_>,
+        topic: TopicSpec<'_>,
         main: &Settings,
         replications: &[Replication],
     ) -> Result<()> {
-        let Shape { name, role, .. } = topic;
+        let TopicSpec { name, role, .. } = topic;
         let failed = |error| Request::new("create queue", "Create", name, role).failed(error);
         let mut refusal = Code::InvalidConfig;
         for replication in replications {
             for capacity in Capacity::candidates(role, main) {
                 match request_topic(self.client()?, topic, capacity, *replication).await {
                     Ok(()) => {
-                        for cost in capacity.costs(role, main) {
-                            tracing::warn!(target: LOG, topic = name, settings = ?capacity.settings(), "{}", Escaped(cost));
+                        for warning in capacity.warnings(role, main) {
+                            tracing::warn!(target: LOG, topic = name, settings = ?capacity.settings(), "{}", Escaped(warning));
                         }
                         return Ok(());
                     }
@@ -159,7 +159,7 @@ impl Admin {
     }
 
     pub(super) async fn delete(&self, name: &str, role: Role) -> Result<()> {
-        match outcome(self.client()?.delete_topics(&[name], &limits()).await) {
+        match outcome(self.client()?.delete_topics(&[name], &timeouts()).await) {
             Ok(()) | Err(KafkaError::AdminOp(Code::UnknownTopicOrPartition)) => Ok(()),
             Err(error) => Err(Request::new("delete queue", "Delete", name, role).failed(error)),
         }
@@ -182,7 +182,7 @@ impl Admin {
 
     async fn describe(&self, resource: ResourceSpecifier<'_>, name: &str) -> Settings {
         let described = async {
-            let all = self.client()?.describe_configs([&resource], &limits()).await;
+            let all = self.client()?.describe_configs([&resource], &timeouts()).await;
             all.and_then(|all| all.into_iter().next().transpose().map_err(KafkaError::AdminOp)).map_err(
                 |error| Request::new("read settings", "DescribeConfigs", name, Role::Main).failed(error),
             )
@@ -202,7 +202,7 @@ impl Admin {
 
 async fn request_topic(
     client: &Client,
-    Shape { name, role, partitions }: Shape<'_>,
+    TopicSpec { name, role, partitions }: TopicSpec<'_>,
     capacity: Capacity,
     Replication { factor, min_in_sync }: Replication,
 ) -> KafkaResult<()> {
@@ -216,7 +216,7 @@ async fn request_topic(
     let mut settings = capacity.settings();
     settings.extend(min_in_sync.map(|count| (MIN_IN_SYNC, count.to_string())));
     let topic = settings.iter().fold(topic, |topic, (name, value)| topic.set(name, value));
-    outcome(client.create_topics([&topic], &limits()).await)
+    outcome(client.create_topics([&topic], &timeouts()).await)
 }
 
 /// Keeps the token valid until `stop`, because the admin client of rdkafka never asks for one.
@@ -231,8 +231,8 @@ fn renew_tokens(client: &Client, stop: &CancellationToken) {
     }
 }
 
-fn limits() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(REQUEST_LIMIT)).operation_timeout(Some(REQUEST_LIMIT))
+fn timeouts() -> AdminOptions {
+    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT))
 }
 
 /// Returns the first error.
@@ -282,21 +282,21 @@ impl Capacity {
     }
 
     /// Returns a warning for each limit that puts messages at risk.
-    pub(super) fn costs(self, role: Role, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
-        let costs = [
+    pub(super) fn warnings(self, role: Role, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+        let warnings = [
             (role != Role::Main && self.max_bytes == main.number(MAX_BYTES), NO_ROOM),
             (role == Role::Retries && self.retention_ms != Some(MONTH_MS), SHORT_RETENTION),
             (role == Role::Retries && self.retention_bytes != Some(UNLIMITED), LIMITED_BYTES),
         ];
-        costs.into_iter().filter_map(|(applies, cost)| applies.then_some(cost))
+        warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning))
     }
 }
 
 /// Returns the values of `max.message.bytes`, from the highest. A copy has more headers than its record.
 fn sizes(main: &Settings) -> Vec<Option<i64>> {
-    let Some(own) = main.number(MAX_BYTES) else { return vec![Some(ROOM), None] };
+    let Some(own) = main.number(MAX_BYTES) else { return vec![Some(PREFERRED_MAX_BYTES), None] };
     let raised = (own + own / 4).min(i32::MAX.into());
-    let sizes = [raised.max(ROOM), raised.min(ROOM), own];
+    let sizes = [raised.max(PREFERRED_MAX_BYTES), raised.min(PREFERRED_MAX_BYTES), own];
     sizes.into_iter().filter(|size| *size >= own).map(Some).collect()
 }
 
@@ -322,11 +322,11 @@ impl Replication {
     /// `main` and its `replicas` describe the topic whose copies the new one gets. Any of the three can be unknown.
     pub(super) fn candidates(broker: &Settings, main: &Settings, replicas: Option<Replicas>) -> Vec<Self> {
         let lowest = broker.number("default.replication.factor").unwrap_or(0).max(2);
-        let highest = replicas.map_or(0, |replicas| replicas.count as i64).max(lowest).max(SAFE);
+        let highest = replicas.map_or(0, |replicas| replicas.count as i64).max(lowest).max(SAFE_REPLICAS);
         let mut candidates = Vec::new();
         for factor in (lowest..=highest).rev() {
             // If a record needs all replicas, the restart of one broker stops all publishing.
-            if factor >= SAFE {
+            if factor >= SAFE_REPLICAS {
                 let wanted = main.number(MIN_IN_SYNC).unwrap_or(0).clamp(2, factor - 1);
                 let min_in_sync = Some(wanted).max(broker.number(MIN_IN_SYNC));
                 candidates.push(Self { factor: Some(factor), min_in_sync });

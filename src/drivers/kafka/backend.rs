@@ -34,7 +34,7 @@ use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions, describe};
 
 /// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
-const NAMESAKE_LIMIT: Duration = Duration::from_secs(1);
+const COLLISION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Kafka {
     clients: Arc<Clients>,
@@ -77,19 +77,21 @@ impl Kafka {
 
     /// Returns the topics of each queue that a name stands for.
     async fn select(&self, View { queue, options }: View<'_>) -> Result<Vec<Topics>> {
-        self.warn_of_namesake(queue).await;
+        self.warn_of_name_collision(queue).await;
         let queues = self.queues(queue, options).await?;
         queues.iter().map(|queue| self.names().topics(queue, options)).collect()
     }
 
     /// Warns once if a name such as `pay.dlq` is also that of a topic, which the user may mean.
-    async fn warn_of_namesake(&self, queue: &str) {
+    async fn warn_of_name_collision(&self, queue: &str) {
         let is_open =
             is_dead_letter_queue(queue) && topic_of(queue).is_ok() && !self.compared.lock().contains(queue);
         if !is_open {
             return;
         }
-        match within(&SystemClock, NAMESAKE_LIMIT, self.clients.publisher.look_up(queue, Role::Main)).await {
+        match within(&SystemClock, COLLISION_CHECK_TIMEOUT, self.clients.publisher.look_up(queue, Role::Main))
+            .await
+        {
             Some(Ok(_)) => tracing::warn!(
                 target: LOG, queue,
                 "windlass treats a name that ends with `.dlq` as the dead-letter queue of a consumer group, but a \
@@ -182,7 +184,7 @@ impl Backend for Kafka {
         View { queue, options }: View<'a>,
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             let source =
                 open_source(Box::pin(KafkaDriver::join(&self.consumers, queue, options)).await?).await?;
             // `Broker` sees only the group of the options, which replaces that of the URL.
@@ -210,7 +212,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             let topics = self.names().topics(queue, options)?;
             let written = self.clients.copies.write(topics.retries(), &message, Duration::ZERO).await;
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             written
         })
     }
@@ -229,7 +231,7 @@ impl Backend for Kafka {
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.check_queue_name(queue).await?;
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             for queue in self.queues(queue, &SourceOptions::default()).await? {
                 self.lifecycle().create(&queue).await?;
             }
@@ -258,7 +260,7 @@ impl Backend for Kafka {
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             self.lifecycle().delete(queue).await
         })
     }

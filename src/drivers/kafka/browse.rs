@@ -13,12 +13,12 @@ use tokio::sync::mpsc;
 
 use super::cached::Cached;
 use super::checkpoint::Checkpoint;
-use super::clients::{Clients, Inspector, Plain, Progress, TURN_LIMIT, list};
+use super::clients::{Clients, Inspector, Progress, StandaloneConsumer, TURN_TIMEOUT, list};
 use super::connection::partitions;
 use super::errors::Request;
 use super::message::{Incoming, Record, read};
 use super::names::{ByPartition, Role, Topic};
-use super::options::REQUEST_LIMIT;
+use super::options::REQUEST_TIMEOUT;
 use super::packed::Packed;
 use super::signals::BadBatch;
 use super::threads::TICK;
@@ -28,7 +28,7 @@ use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
 /// The time limit for finding out if one batch can be read. Other partitions may wait for the result.
-const PROBE_LIMIT: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The number of offsets in each partition that a count of the due retries reads.
 const MAX_COUNTED: i64 = 2_000;
@@ -75,7 +75,7 @@ impl Reader<'_> {
     pub(super) fn bad_batch_at(&self, partition: i32, offset: i64) -> Result<Option<BadBatch>> {
         let mut found = None;
         let read = self.with_consumer(&[(partition, Offset::Offset(offset))], |consumer| {
-            found = self.poll(consumer, PROBE_LIMIT, |id| id == partition)?.err();
+            found = self.poll(consumer, PROBE_TIMEOUT, |id| id == partition)?.err();
             // An error discards the client, which now reads on from a random offset.
             found.as_ref().map_or(Ok(()), |batch| Err(self.request().undecodable(batch)))
         });
@@ -220,7 +220,11 @@ impl Reader<'_> {
     }
 
     /// Runs a task with a consumer that reads from `starts`, unless there are none.
-    fn with_consumer(&self, starts: &[(i32, Offset)], task: impl FnOnce(&Plain) -> Result<()>) -> Result<()> {
+    fn with_consumer(
+        &self,
+        starts: &[(i32, Offset)],
+        task: impl FnOnce(&StandaloneConsumer) -> Result<()>,
+    ) -> Result<()> {
         let Clients { cluster, readers, .. } = self.inspector.clients;
         if starts.is_empty() {
             return Ok(());
@@ -236,7 +240,7 @@ impl Reader<'_> {
             if !is_new.get() {
                 // The client remembers a missing permission, and the id of a topic that was deleted. An error of
                 // this request appears again in the task.
-                drop(partitions(consumer.client(), self.request(), TURN_LIMIT));
+                drop(partitions(consumer.client(), self.request(), TURN_TIMEOUT));
             }
             let check = |result: Result<(), KafkaError>| result.map_err(|error| self.request().failed(error));
             check(consumer.assign(&list(self.topic, starts.iter().copied())))?;
@@ -245,18 +249,18 @@ impl Reader<'_> {
         run().inspect_err(|_| consumer.discard())
     }
 
-    fn next(&self, consumer: &Plain, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {
-        self.poll(consumer, REQUEST_LIMIT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
+    fn next(&self, consumer: &StandaloneConsumer, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {
+        self.poll(consumer, REQUEST_TIMEOUT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
     }
 
     /// Waits for a wanted partition. Other partitions do not extend the wait.
     fn poll(
         &self,
-        consumer: &Plain,
-        limit: Duration,
+        consumer: &StandaloneConsumer,
+        timeout: Duration,
         is_wanted: impl Fn(i32) -> bool,
     ) -> Result<Result<Next, BadBatch>> {
-        let end = after(SystemClock.now(), limit);
+        let end = after(SystemClock.now(), timeout);
         while SystemClock.now() < end && !self.inspector.stop.is_cancelled() {
             match consumer.poll(TICK) {
                 Some(Ok(record)) if is_wanted(record.partition()) => {
@@ -273,12 +277,12 @@ impl Reader<'_> {
                 },
             }
         }
-        let timeout = || self.request().failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
-        Err(consumer.context().outage().unwrap_or_else(timeout))
+        let timed_out = || self.request().failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
+        Err(consumer.context().outage().unwrap_or_else(timed_out))
     }
 
     /// Returns the error, unless it is about a connection that the client opens again.
-    fn tolerate(&self, consumer: &Plain, error: KafkaError) -> Result<()> {
+    fn tolerate(&self, consumer: &StandaloneConsumer, error: KafkaError) -> Result<()> {
         let error = self.request().failed(error);
         match error.kind() {
             ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::threads::{Thread, Threads, end_here};
+use super::threads::{Thread, Threads, drop_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
@@ -58,7 +58,7 @@ impl<C: Send + Sync + 'static> Cached<C> {
                 serve(&owned);
             }
             stop.cancel();
-            end_here(owned);
+            drop_here(owned);
         })?;
         *slot = Some(Slot { client: Arc::downgrade(&client), used_at, thread });
         Ok(Borrowed { cache: self, client })

@@ -16,14 +16,14 @@ use rangemap::RangeMap;
 use crate::engine::WaitingRetry;
 
 /// The longest metadata. By default, a broker accepts 4,096 bytes.
-pub(super) const LONGEST_TEXT: usize = 4_000;
+pub(super) const MAX_METADATA_LEN: usize = 4_000;
 
 /// The length from which no further record starts. The rest is for the header, and for one fetch of 1,000 records.
-const FULL_TEXT: usize = 2_950;
+const FULL_METADATA_LEN: usize = 2_950;
 
 /// The length from which each record in flight counts as a letter, because it may finish between two unfinished ones.
 /// With fewer gaps, that would only limit the number of workers.
-const GAPPY_TEXT: usize = 500;
+const FRAGMENTED_METADATA_LEN: usize = 500;
 
 const VERSION: &str = "windlass1";
 const LETTERS: u8 = 26;
@@ -204,7 +204,7 @@ impl Checkpoint {
         let length = self.runs().map(Run::len).sum::<usize>();
         let in_flight = self.above.iter().filter(|(_, state)| matches!(state, State::InFlight(_)));
         let growth: i64 = in_flight.map(|(range, _)| range.end - range.start - 1).sum();
-        length >= GAPPY_TEXT && growth >= FULL_TEXT as i64 - length as i64
+        length >= FRAGMENTED_METADATA_LEN && growth >= FULL_METADATA_LEN as i64 - length as i64
     }
 
     fn runs(&self) -> impl Iterator<Item = Run> {
@@ -269,7 +269,7 @@ mod tests {
     use proptest::proptest;
     use proptest::test_runner::RngSeed;
 
-    use super::{Checkpoint, LONGEST_TEXT, State, WaitingRetry, read_run};
+    use super::{Checkpoint, MAX_METADATA_LEN, State, WaitingRetry, read_run};
 
     fn stored(checkpoint: &Checkpoint, limit: usize) -> Checkpoint {
         Checkpoint::read(checkpoint.offset(), &checkpoint.write(limit))
@@ -281,13 +281,13 @@ mod tests {
         checkpoint.deliver(7..5_010, 0);
         checkpoint.finish(8..5_007);
         checkpoint.requeue(5_007..5_008, 0);
-        assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:b192Ha2b");
+        assert_eq!(checkpoint.write(MAX_METADATA_LEN), "windlass1:7:b192Ha2b");
         assert_eq!(
             [7, 5_007, 5_009].map(|offset| stored(&checkpoint, 99).crashes(offset)),
             [1, 0, 1].map(Some)
         );
         checkpoint.requeue_all();
-        assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:a192H");
+        assert_eq!(checkpoint.write(MAX_METADATA_LEN), "windlass1:7:a192H");
     }
 
     #[test]
@@ -298,9 +298,9 @@ mod tests {
             checkpoint.set_retry(offset, WaitingRetry::from_millis(3, 1_800_000_000_000).unwrap());
         }
         checkpoint.finish(11..12);
-        let text = checkpoint.write(LONGEST_TEXT);
+        let text = checkpoint.write(MAX_METADATA_LEN);
         assert_eq!(text, "windlass1:7:aCaB0a0a3a1800000000000a3a3a1800000000000a");
-        assert_eq!(stored(&checkpoint, LONGEST_TEXT), checkpoint);
+        assert_eq!(stored(&checkpoint, MAX_METADATA_LEN), checkpoint);
         let mut added = text.strip_prefix("windlass1:7:aCaB").unwrap().split_inclusive('a');
         assert!(added.all(|run| matches!(read_run(run), Some((_, State::Waiting(0))))));
         let cut = stored(&checkpoint, text.len() - 1);
@@ -332,7 +332,7 @@ mod tests {
             }
             assert_eq!(checkpoint.unfinished_in(&(50..250)), 200 - finished.range(50..250).count() as u64);
             assert!(checkpoint.write(limit).len() <= limit);
-            let (whole, cut) = (stored(&checkpoint, LONGEST_TEXT), stored(&checkpoint, limit));
+            let (whole, cut) = (stored(&checkpoint, MAX_METADATA_LEN), stored(&checkpoint, limit));
             for offset in 0..400 {
                 assert_eq!(whole.is_finished(offset), finished.contains(&offset));
                 assert!(!cut.is_finished(offset) || finished.contains(&offset));
@@ -355,6 +355,6 @@ mod tests {
             last = fetch;
         }
         finish(&mut checkpoint, &last);
-        assert!(checkpoint.write(usize::MAX).len() <= LONGEST_TEXT);
+        assert!(checkpoint.write(usize::MAX).len() <= MAX_METADATA_LEN);
     }
 }

@@ -10,10 +10,10 @@ use rdkafka::producer::Producer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{MAX_BYTES, Replicas, SETTINGS_LIMIT, Settings};
+use super::admin::{MAX_BYTES, Replicas, SETTINGS_TIMEOUT, Settings};
 use super::browse::Reader;
 use super::clients::{Clients, Inspector};
-use super::connection::{partitions, persist};
+use super::connection::{partitions, retry_request};
 use super::consumers::Consumers;
 use super::copies::LONGEST_DELAY;
 use super::destinations::Destinations;
@@ -30,12 +30,12 @@ const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` 
 
 /// The errors of the checks for the retries of a queue.
 #[derive(Default)]
-pub(super) struct RetryRights {
+pub(super) struct RetryPermissions {
     pub(super) reading: Vec<Error>,
     writing: Option<Error>,
 }
 
-impl RetryRights {
+impl RetryPermissions {
     fn errors(&self) -> impl Iterator<Item = &Error> {
         self.reading.iter().chain(&self.writing)
     }
@@ -71,30 +71,32 @@ pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
 pub(super) async fn inspect(
     consumers: &Consumers,
     destinations: &Destinations,
-) -> Result<Option<RetryRights>> {
+) -> Result<Option<RetryPermissions>> {
     let clients = &consumers.clients;
-    let Destinations { topics, elsewhere, .. } = destinations;
+    let Destinations { topics, external, .. } = destinations;
     let retries = async {
         let Topics::Queue { retries, .. } = topics else { return None };
         Some(check_retries(clients, retries).await)
     };
     let dead_letters = async {
-        match elsewhere {
-            Some(elsewhere) => elsewhere.check().await,
+        match external {
+            Some(external) => external.check().await,
             None if destinations.needs_dead_letter_topic() => check_dead_letters(clients, topics).await,
             None => Ok(()),
         }
     };
-    let (mut needed, rights, dead_letters) =
+    let (mut needed, permissions, dead_letters) =
         tokio::join!(check_reading(clients, topics.first()), retries, dead_letters);
     let has_no_place =
-        dead_letters.as_ref().is_err_and(is_missing) && rights.is_some() && elsewhere.is_none();
-    needed.extend(dead_letters.err().into_iter().chain(rights.as_ref().and_then(RetryRights::unknown)));
+        dead_letters.as_ref().is_err_and(is_missing) && permissions.is_some() && external.is_none();
+    needed.extend(
+        dead_letters.err().into_iter().chain(permissions.as_ref().and_then(RetryPermissions::unknown)),
+    );
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
-        check_settings(clients, destinations, rights.as_ref()).await?;
+        check_settings(clients, destinations, permissions.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;
         find_session_timeouts(consumers, topics).await?;
-        return Ok(rights);
+        return Ok(permissions);
     };
     if !is_missing(first) {
         return Err(first.clone());
@@ -103,7 +105,7 @@ pub(super) async fn inspect(
     if has_no_place {
         text = format!("{text}; {CHOICES}");
     }
-    if let Some(optional) = rights.as_ref().and_then(RetryRights::refusal) {
+    if let Some(optional) = permissions.as_ref().and_then(RetryPermissions::refusal) {
         let cause = describe([&optional]);
         let without_fix = cause.strip_suffix(CREATION_FIX).filter(|_| text.contains(CREATION_FIX));
         text = format!("{text}; also, retries would wait in memory: {}", without_fix.unwrap_or(&cause));
@@ -118,9 +120,9 @@ fn describe<'a>(errors: impl IntoIterator<Item = &'a Error>) -> String {
     texts.join("; also, ")
 }
 
-pub(super) async fn check_retries(clients: &Arc<Clients>, topic: &Topic) -> RetryRights {
+pub(super) async fn check_retries(clients: &Arc<Clients>, topic: &Topic) -> RetryPermissions {
     let (reading, writing) = tokio::join!(check_reading(clients, topic), check_writing(clients, topic));
-    RetryRights { reading, writing: writing.err() }
+    RetryPermissions { reading, writing: writing.err() }
 }
 
 async fn check_dead_letters(clients: &Arc<Clients>, topics: &Topics) -> Result<()> {
@@ -159,20 +161,20 @@ async fn check_reading(clients: &Arc<Clients>, topic: &Topic) -> Vec<Error> {
 
 async fn check_writing(clients: &Arc<Clients>, topic: &Topic) -> Result<()> {
     let topic = topic.clone();
-    clients.inspect("open", move |inspector| send_nothing(inspector, &topic)).await
+    clients.inspect("open", move |inspector| probe_write_permission(inspector, &topic)).await
 }
 
 /// Sends a record with an invalid value of `acks`. Kafka checks the permission first, and stores nothing.
-fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
+fn probe_write_permission(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
     let Inspector { clients: Clients { cluster, prober, .. }, stop, .. } = inspector;
     let request = Request::new("open", "Write", &topic.name, topic.role);
     // Without the topic, no producer is needed.
-    inspector.ask(topic, |client, limit| partitions(client.client(), request, limit))?;
+    inspector.ask(topic, |client, timeout| partitions(client.client(), request, timeout))?;
     let create = || cluster.client(cluster.options.prober(), ());
     let client = prober.get(&cluster.threads, create, |client: &Client| client.poll(TICK))?;
     let send = || {
-        persist(stop, |limit| {
-            partitions(client.client(), request, limit)
+        retry_request(stop, |timeout| {
+            partitions(client.client(), request, timeout)
                 .map_err(|error| client.context().refusal().unwrap_or(error))
         })?;
         // If a compatible broker stores this record after all, it deletes nothing.
@@ -205,7 +207,7 @@ async fn find_session_timeouts(
     let admin = clients.admin().await?;
     for Topic { group, .. } in topics.consumed() {
         if let Some(timeout) =
-            within(&SystemClock, SETTINGS_LIMIT, admin.session_timeout(group)).await.flatten()
+            within(&SystemClock, SETTINGS_TIMEOUT, admin.session_timeout(group)).await.flatten()
         {
             members.set_session_timeout(group, timeout);
         }
@@ -234,23 +236,23 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
 async fn check_settings(
     clients: &Arc<Clients>,
     destinations: &Destinations,
-    rights: Option<&RetryRights>,
+    permissions: Option<&RetryPermissions>,
 ) -> Result<()> {
     let Topics::Queue { main, retries, dead_letters } = &destinations.topics else { return Ok(()) };
-    let retries = rights.is_some_and(|rights| rights.refusal().is_none()).then_some(retries);
+    let retries = permissions.is_some_and(|permissions| permissions.refusal().is_none()).then_some(retries);
     let copies: Vec<_> =
         retries.into_iter().chain(destinations.needs_dead_letter_topic().then_some(dead_letters)).collect();
-    within(&SystemClock, SETTINGS_LIMIT, warn_of_replicas(clients, main, &copies)).await;
+    within(&SystemClock, SETTINGS_TIMEOUT, warn_of_replicas(clients, main, &copies)).await;
     if copies.is_empty() {
         return Ok(());
     }
     let admin = clients.admin().await?;
     let all = join_all([main].iter().chain(&copies).map(|topic| admin.settings(&topic.name)));
-    let all = within(&SystemClock, SETTINGS_LIMIT, all).await.unwrap_or_default();
+    let all = within(&SystemClock, SETTINGS_TIMEOUT, all).await.unwrap_or_default();
     let Some((main, others)) = all.split_first() else { return Ok(()) };
     for (topic, settings) in copies.into_iter().zip(others) {
         if topic.role == Role::Retries
-            && let Some(millis) = limit(settings, "retention.ms")
+            && let Some(millis) = retention_limit(settings, "retention.ms")
         {
             destinations.fit_delays_to(Duration::from_millis(millis.unsigned_abs()));
         }
@@ -283,13 +285,14 @@ async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic
 }
 
 /// Returns `retention.ms` or `retention.bytes`, if the topic deletes records at that limit.
-fn limit(settings: &Settings, name: &str) -> Option<i64> {
+fn retention_limit(settings: &Settings, name: &str) -> Option<i64> {
     let deletes = settings.0.get("cleanup.policy").is_some_and(|policy| policy.contains("delete"));
     settings.number(name).filter(|limit| deletes && *limit >= 0)
 }
 
 fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
-    let (age, size) = (limit(settings, "retention.ms"), limit(settings, "retention.bytes"));
+    let (age, size) =
+        (retention_limit(settings, "retention.ms"), retention_limit(settings, "retention.bytes"));
     let risks = [
         (
             settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),

@@ -25,14 +25,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::LOG;
 use super::admin::{Admin, Replicas};
 use super::cached::{Borrowed, Cached, LINGER};
-use super::checkpoint::{Checkpoint, LONGEST_TEXT};
-use super::connection::{Change, Cluster, Context, partitions, persist};
+use super::checkpoint::{Checkpoint, MAX_METADATA_LEN};
+use super::connection::{Change, Cluster, Context, partitions, retry_request};
 use super::copies::Copies;
 use super::errors::Request;
 use super::feed::Feed;
 use super::names::{ByPartition, Role, Topic, marker_of};
 use super::native::commits::{self, Commit, Replies};
-use super::native::{Patience, topic_ids};
+use super::native::{Deadline, topic_ids};
 use super::options::Start;
 use super::publisher::{Client, Producer};
 use super::threads::TICK;
@@ -40,20 +40,20 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
 /// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
-pub(super) const TURN_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time limit of a request that is not repeated, and the shortest one of a request about a group.
-const ONE_TRY: Duration = Duration::from_secs(4);
+const SINGLE_TRY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The time limit for the ids of topics. A commit waits for them.
-const ID_LIMIT: Duration = Duration::from_secs(1);
+const TOPIC_ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Each client connects at its first use, and all but the two producers end when they are no longer used.
 pub(super) struct Clients {
     pub(super) cluster: Arc<Cluster>,
     pub(super) publisher: Producer,
     pub(super) copies: Copies,
-    pub(super) inspector: Cached<Plain>,
+    pub(super) inspector: Cached<StandaloneConsumer>,
     /// The producer that checks permissions.
     pub(super) prober: Cached<Client>,
     pub(super) readers: Readers,
@@ -67,7 +67,7 @@ impl Clients {
         let options = &cluster.options;
         Arc::new(Self {
             cluster: Arc::clone(cluster),
-            publisher: Producer::new(cluster, "publish", options.publish_limit, options.publisher()),
+            publisher: Producer::new(cluster, "publish", options.publish_timeout, options.publisher()),
             copies: Copies::new(cluster),
             inspector: Cached::default(),
             prober: Cached::default(),
@@ -147,7 +147,7 @@ impl Clients {
 /// The consumer that tasks use in turn.
 #[derive(Default)]
 pub(super) struct Readers {
-    pub(super) shared: Cached<Plain>,
+    pub(super) shared: Cached<StandaloneConsumer>,
     taken_at: Mutex<Option<Instant>>,
 }
 
@@ -159,7 +159,7 @@ impl Readers {
         loop {
             let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
             match *taken_at {
-                Some(since) if after(since, TURN_LIMIT) <= now => return None,
+                Some(since) if after(since, TURN_TIMEOUT) <= now => return None,
                 Some(_) => drop(taken_at),
                 None => {
                     *taken_at = Some(now);
@@ -192,7 +192,7 @@ impl KeyedTopics {
 }
 
 /// A consumer that joins no group.
-pub(super) type Plain = BaseConsumer<Context<()>>;
+pub(super) type StandaloneConsumer = BaseConsumer<Context<()>>;
 
 impl ConsumerContext for Context<()> {}
 
@@ -229,12 +229,12 @@ impl<'a> Inspector<'a> {
 
     pub(super) fn partitions(&self, topic: &Topic) -> Result<Vec<i32>> {
         let request = Request::read(self.operation, topic);
-        Ok((0..self.ask(topic, |client, limit| partitions(client.client(), request, limit))?).collect())
+        Ok((0..self.ask(topic, |client, timeout| partitions(client.client(), request, timeout))?).collect())
     }
 
     pub(super) fn replicas(&self, topic: &Topic) -> Result<Replicas> {
-        self.ask_about(topic, |client, limit| {
-            let metadata = client.fetch_metadata(Some(&topic.name), limit)?;
+        self.ask_about(topic, |client, timeout| {
+            let metadata = client.fetch_metadata(Some(&topic.name), timeout)?;
             let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
             let count = partitions.map(|partition| partition.replicas().len()).min();
             let count = count.ok_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))?;
@@ -243,9 +243,9 @@ impl<'a> Inspector<'a> {
     }
 
     /// Returns the partitions that have a leader, and true if all do.
-    pub(super) fn led_partitions(&self, topic: &Topic) -> Result<(Vec<i32>, bool)> {
-        self.ask_about(topic, |client, limit| {
-            let metadata = client.fetch_metadata(Some(&topic.name), limit)?;
+    pub(super) fn partitions_with_leader(&self, topic: &Topic) -> Result<(Vec<i32>, bool)> {
+        self.ask_about(topic, |client, timeout| {
+            let metadata = client.fetch_metadata(Some(&topic.name), timeout)?;
             let found =
                 metadata.topics().first().ok_or(KafkaError::MetadataFetch(Code::LeaderNotAvailable))?;
             found.error().map_or(Ok(()), |error| Err(KafkaError::MetadataFetch(error.into())))?;
@@ -260,8 +260,9 @@ impl<'a> Inspector<'a> {
     pub(super) fn identify(&self, feeds: &[&Feed]) -> Result<()> {
         let Some(first) = feeds.first() else { return Ok(()) };
         let names: Vec<_> = feeds.iter().map(|feed| &*feed.topic.name).collect();
-        let ids =
-            self.once().ask_about(&first.topic, |client, _| topic_ids(client.client(), &names, ID_LIMIT))?;
+        let ids = self
+            .once()
+            .ask_about(&first.topic, |client, _| topic_ids(client.client(), &names, TOPIC_ID_TIMEOUT))?;
         for feed in feeds {
             let found = ids.get(&feed.topic.name).cloned();
             match found.map(|id| id.map_err(|error| Request::read(self.operation, &feed.topic).failed(error)))
@@ -275,7 +276,7 @@ impl<'a> Inspector<'a> {
                     feed.fail(error)
                 }
                 // A broker can be late to learn of a topic. The watcher finds any other cause.
-                _ => feed.is_suspect.store(true, SeqCst),
+                _ => feed.needs_check.store(true, SeqCst),
             }
         }
         Ok(())
@@ -283,7 +284,7 @@ impl<'a> Inspector<'a> {
 
     /// Returns the first offsets of partitions, or those after their last records, also behind an open transaction.
     pub(super) fn bounds(&self, topic: &Topic, partitions: &[i32], side: Start) -> Result<ByPartition<i64>> {
-        self.ask_about(topic, |client, limit| bounds(client, topic, partitions, side, limit))
+        self.ask_about(topic, |client, timeout| bounds(client, topic, partitions, side, timeout))
     }
 
     /// Returns the offsets after the last records of several topics, with one request to each broker.
@@ -293,7 +294,7 @@ impl<'a> Inspector<'a> {
             topics.iter().flat_map(|(topic, ids)| ids.iter().map(|id| (&*topic.name, *id))).collect();
         all.sort_unstable();
         all.dedup();
-        self.ask_about(first, |client, limit| bounds_of_topics(client, &all, Start::Latest, limit))
+        self.ask_about(first, |client, timeout| bounds_of_topics(client, &all, Start::Latest, timeout))
     }
 
     pub(super) fn stored(&self, topic: &Topic, partitions: &[i32]) -> Result<ByPartition<Range<i64>>> {
@@ -328,8 +329,9 @@ impl<'a> Inspector<'a> {
 
     /// Commits for a group without joining it. Does nothing if the group has members, because they commit.
     pub(super) fn commit(&self, topic: &Topic, checkpoints: &ByPartition<Checkpoint>) -> Result<()> {
-        let commit =
-            |(id, done): (&i32, &Checkpoint)| to_commit(topic, *id, done.offset(), done.write(LONGEST_TEXT));
+        let commit = |(id, done): (&i32, &Checkpoint)| {
+            to_commit(topic, *id, done.offset(), done.write(MAX_METADATA_LEN))
+        };
         self.write(topic, &Vec::from_iter(checkpoints.iter().map(commit)), |code| {
             code == Code::UnknownMemberId
         })
@@ -393,8 +395,8 @@ impl<'a> Inspector<'a> {
     }
 
     fn write(&self, topic: &Topic, all: &[Commit], is_harmless: fn(Code) -> bool) -> Result<()> {
-        let written = self.ask_group(topic, all, |client, group, all, patience| {
-            let mut replies = commits::write(client, group, all, patience)?;
+        let written = self.ask_group(topic, all, |client, group, all, deadline| {
+            let mut replies = commits::write(client, group, all, deadline)?;
             let is_failure = |error: &KafkaError| !error.rdkafka_error_code().is_some_and(is_harmless);
             replies.retain(|(_, result)| result.as_ref().is_err_and(is_failure));
             Ok(replies)
@@ -406,14 +408,15 @@ impl<'a> Inspector<'a> {
         &self,
         topic: &Topic,
         all: &[Commit],
-        send: impl Fn(&Borrowed<'_, Plain>, &str, &[Commit], Patience<'_>) -> KafkaResult<Replies>,
+        send: impl Fn(&Borrowed<'_, StandaloneConsumer>, &str, &[Commit], Deadline<'_>) -> KafkaResult<Replies>,
     ) -> Result<Vec<Commit>> {
         if all.is_empty() {
             return Ok(Vec::new());
         }
-        self.ask_about(topic, |client, limit| {
-            let patience = Patience { end: after(SystemClock.now(), limit.max(ONE_TRY)), stop: self.stop };
-            let replies = send(client, &topic.group, all, patience).and_then(|replies| {
+        self.ask_about(topic, |client, timeout| {
+            let deadline =
+                Deadline { end: after(SystemClock.now(), timeout.max(SINGLE_TRY_TIMEOUT)), stop: self.stop };
+            let replies = send(client, &topic.group, all, deadline).and_then(|replies| {
                 replies.into_iter().map(|(commit, result)| result.map(|()| commit)).collect()
             });
             // A client never forgets a coordinator that is up, even if it has moved or is silent.
@@ -428,23 +431,25 @@ impl<'a> Inspector<'a> {
     fn ask_about<T>(
         &self,
         topic: &Topic,
-        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> KafkaResult<T>,
+        send: impl Fn(&Borrowed<'_, StandaloneConsumer>, Duration) -> KafkaResult<T>,
     ) -> Result<T> {
         let (cluster, request) = (&self.clients.cluster, Request::read(self.operation, topic));
-        self.ask(topic, |client, limit| send(client, limit).map_err(|error| cluster.failed(request, error)))
+        self.ask(topic, |client, timeout| {
+            send(client, timeout).map_err(|error| cluster.failed(request, error))
+        })
     }
 
     pub(super) fn ask<T>(
         &self,
         topic: &Topic,
-        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> Result<T>,
+        send: impl Fn(&Borrowed<'_, StandaloneConsumer>, Duration) -> Result<T>,
     ) -> Result<T> {
         let Clients { cluster, inspector, .. } = self.clients;
-        let try_once = |limit| {
+        let try_once = |timeout| {
             let create = || cluster.client(cluster.options.inspector(topic), ());
             // The callbacks run in a poll, and report its errors.
             let client = inspector.get(&cluster.threads, create, |client| drop(client.poll(TICK)))?;
-            send(&client, limit).map_err(|error| match client.context().refusal() {
+            send(&client, timeout).map_err(|error| match client.context().refusal() {
                 Some(refusal) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
                     // A new client reads the password and the certificates again.
                     client.discard();
@@ -453,7 +458,7 @@ impl<'a> Inspector<'a> {
                 _ => error,
             })
         };
-        if self.repeats { persist(self.stop, try_once) } else { try_once(ONE_TRY) }
+        if self.repeats { retry_request(self.stop, try_once) } else { try_once(SINGLE_TRY_TIMEOUT) }
     }
 }
 
@@ -477,17 +482,17 @@ pub(super) fn bounds<C: ConsumerContext>(
     topic: &Topic,
     partitions: &[i32],
     side: Start,
-    limit: Duration,
+    timeout: Duration,
 ) -> KafkaResult<ByPartition<i64>> {
     let all: Vec<_> = partitions.iter().map(|id| (&*topic.name, *id)).collect();
-    Ok(bounds_of_topics(consumer, &all, side, limit)?.remove(&topic.name).unwrap_or_default())
+    Ok(bounds_of_topics(consumer, &all, side, timeout)?.remove(&topic.name).unwrap_or_default())
 }
 
 fn bounds_of_topics<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     partitions: &[(&str, i32)],
     side: Start,
-    limit: Duration,
+    timeout: Duration,
 ) -> KafkaResult<BTreeMap<String, ByPartition<i64>>> {
     let mut bounds = BTreeMap::<_, ByPartition<_>>::new();
     if partitions.is_empty() {
@@ -495,9 +500,9 @@ fn bounds_of_topics<C: ConsumerContext>(
     }
     let side = if side == Start::Earliest { Offset::Beginning } else { Offset::End };
     let asked = partitions.iter().map(|(topic, id)| ((*topic).to_owned(), *id, side)).collect();
-    let found = match consumer.offsets_for_times(asked, limit) {
+    let found = match consumer.offsets_for_times(asked, timeout) {
         Err(error) if error.rdkafka_error_code() == Some(Code::UnknownPartition) => {
-            return Err(why_no_leader(consumer, partitions, limit));
+            return Err(why_no_leader(consumer, partitions, timeout));
         }
         found => found?,
     };
@@ -516,10 +521,10 @@ fn bounds_of_topics<C: ConsumerContext>(
 fn why_no_leader<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     partitions: &[(&str, i32)],
-    limit: Duration,
+    timeout: Duration,
 ) -> KafkaError {
     let check = |asked: &[(&str, i32)]| {
-        let metadata = consumer.fetch_metadata(asked.first().map(|(topic, _)| *topic), limit)?;
+        let metadata = consumer.fetch_metadata(asked.first().map(|(topic, _)| *topic), timeout)?;
         for topic in metadata.topics() {
             topic.error().map_or(Ok(()), |error| Err(KafkaError::MetadataFetch(error.into())))?;
             if asked.iter().any(|(_, id)| topic.partitions().iter().all(|found| found.id() != *id)) {

@@ -22,7 +22,7 @@ use super::errors::{
 };
 use super::login::{EXTENSIONS, Login};
 use super::native::{Logs, set_token};
-use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
+use super::options::{Options, PORT, REQUEST_TIMEOUT, Sasl};
 use super::signals::Signals;
 use super::threads::{TICK, Threads};
 use crate::clock::backoff::Backoff;
@@ -40,10 +40,10 @@ const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duratio
 const FAILURE_LIFETIME: Duration = Duration::from_secs(45);
 
 /// The time for which a client may wait for a quota before its calls report that. Such quotas are for one second.
-const QUOTA_PATIENCE: Duration = Duration::from_secs(10);
+const QUOTA_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The time in which a client must replace its last connection. Brokers close idle connections, which is no outage.
-const RECONNECT_LIMIT: Duration = Duration::from_secs(3);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The least time between two warnings about a quota for logins.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -258,11 +258,11 @@ struct Connection {
 }
 
 impl<T: Send + Sync> Context<T> {
-    /// Returns the reason why no broker can be used. A wait for a quota counts only after [`QUOTA_PATIENCE`].
+    /// Returns the reason why no broker can be used. A wait for a quota counts only after [`QUOTA_GRACE_PERIOD`].
     pub(super) fn outage(&self) -> Option<Error> {
         let outage = self.outage.borrow().clone()?;
         let since = self.connection.lock().outage_since;
-        let is_recent = since.is_some_and(|since| SystemClock.now() < after(since, QUOTA_PATIENCE));
+        let is_recent = since.is_some_and(|since| SystemClock.now() < after(since, QUOTA_GRACE_PERIOD));
         (!(is_recent && self.waits_for_quota(&outage))).then_some(outage)
     }
 
@@ -328,10 +328,10 @@ impl<T: Send + Sync> Context<T> {
     fn reconnect(&self, client: &Client<Self>, topic: Option<&str>, closed_at: Instant) -> bool {
         // The list of all topics could have megabytes. A refusal is a reply, too.
         let topic = topic.unwrap_or("__consumer_offsets");
-        let is_connected = client.fetch_metadata(Some(topic), RECONNECT_LIMIT / 3).is_ok();
+        let is_connected = client.fetch_metadata(Some(topic), RECONNECT_TIMEOUT / 3).is_ok();
         if is_connected {
             self.connection.lock().closed_at = None;
-        } else if after(closed_at, RECONNECT_LIMIT) <= SystemClock.now() {
+        } else if after(closed_at, RECONNECT_TIMEOUT) <= SystemClock.now() {
             self.begin_outage_of_all_brokers();
         }
         is_connected
@@ -473,11 +473,11 @@ impl<T: Send + Sync> ClientContext for Context<T> {
 }
 
 /// Repeats a request while the cluster elects leaders, limits logins or does not answer. Each try gets its time limit.
-pub(super) fn persist<T>(
+pub(super) fn retry_request<T>(
     stop: &CancellationToken,
     mut request: impl FnMut(Duration) -> Result<T>,
 ) -> Result<T> {
-    let (end, mut tries) = (after(SystemClock.now(), REQUEST_LIMIT), 0);
+    let (end, mut tries) = (after(SystemClock.now(), REQUEST_TIMEOUT), 0);
     loop {
         tries += 1;
         let left = end.saturating_duration_since(SystemClock.now());
@@ -495,10 +495,10 @@ pub(super) fn persist<T>(
 pub(super) fn partitions<T: Send + Sync>(
     client: &Client<Context<T>>,
     request: Request<'_>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<i32> {
     let count = || -> KafkaResult<i32> {
-        let metadata = client.fetch_metadata(Some(request.topic), limit)?;
+        let metadata = client.fetch_metadata(Some(request.topic), timeout)?;
         match metadata.topics().first().map(|topic| (topic.error(), topic.partitions().len())) {
             Some((Some(error), _)) => Err(KafkaError::MetadataFetch(error.into())),
             Some((None, count @ 1..)) => Ok(count as i32),

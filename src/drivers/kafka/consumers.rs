@@ -16,7 +16,7 @@ use super::LOG;
 use super::clients::{Clients, Inspector, without};
 use super::copies::CLASSES;
 use super::destinations::Destinations;
-use super::feed::{Feed, Partition, Room, Shares, Token};
+use super::feed::{Budget, Feed, Partition, Shares, Token};
 use super::fetcher::{Fetcher, Fetchers};
 use super::member::{Member, Members};
 use super::names::{ByPartition, Topic};
@@ -28,16 +28,16 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 /// The time limit for the commit before a delivery.
-const COUNT_LIMIT: Duration = Duration::from_secs(1);
+const DELIVERY_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit for a flush. It can need two commits: the one in flight, and its own.
-const FLUSH_LIMIT: Duration = Duration::from_secs(9);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The time for which the last source of a member waits for its commit before it ends the member.
-const LAST_FLUSH_LIMIT: Duration = Duration::from_secs(5);
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time limit for the last commit and the leave of a member. The engine gives up after 7 s.
-const LEAVE_LIMIT: Duration = Duration::from_millis(6_500);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(6_500);
 
 /// The time without a retry after which a source leaves the group. A join takes some seconds.
 const LINGER: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ impl Consumers {
 }
 
 /// Dropping this closes the feed. Its member then commits, and gives up its partitions.
-pub(super) struct Reading {
+pub(super) struct TopicConsumer {
     pub(super) feed: Arc<Feed>,
     pub(super) member: Arc<Member>,
     fetcher: Arc<Fetcher>,
@@ -67,7 +67,7 @@ pub(super) struct Reading {
     is_detached: AtomicBool,
 }
 
-impl Reading {
+impl TopicConsumer {
     /// Starts to read, and does not wait for the group. `main` is the first topic of the queue.
     pub(super) fn start(consumers: &Consumers, main: &Topic, feed: Arc<Feed>) -> Result<Self> {
         let Consumers { clients, members, fetchers, .. } = consumers;
@@ -89,28 +89,28 @@ impl Reading {
     /// Adds records that may start to `fetched`. Returns the commit that must come before their start, if one must.
     pub(super) fn take(
         &self,
-        room: &mut Room,
+        budget: &mut Budget,
         shares: Option<&mut Shares>,
         fetched: &mut Vec<(Message, Token)>,
     ) -> Option<impl Future<Output = ()> + use<>> {
         let mut tokens = Vec::new();
-        let must_count = self.feed.take(room, shares, &mut tokens);
+        let must_commit = self.feed.take(budget, shares, &mut tokens);
         if self.feed.assignment().runs_low() {
             self.fetcher.wake();
         }
         fetched.extend(tokens.into_iter().map(|token| (token.message(&self.feed.topic), token)));
-        must_count.then(|| {
+        must_commit.then(|| {
             // Without the commit, a crash would not count. That is better than to handle nothing, as while the group
             // waits for a member that has crashed. The committer logs a failure.
             let (limit, commit) =
-                (COUNT_LIMIT.saturating_sub(self.member.commit_age()), self.member.commit());
+                (DELIVERY_COMMIT_TIMEOUT.saturating_sub(self.member.commit_age()), self.member.commit());
             async move { drop(within(&SystemClock, limit, commit).await) }
         })
     }
 
     /// Waits until the progress so far is committed.
     pub(super) async fn flush(&self) -> Result<()> {
-        self.flush_within(FLUSH_LIMIT).await
+        self.flush_within(FLUSH_TIMEOUT).await
     }
 
     async fn flush_within(&self, limit: Duration) -> Result<()> {
@@ -133,7 +133,7 @@ impl Reading {
     /// Commits, and gives up the partitions. The last feed of a member waits until that has left its group.
     pub(super) async fn close(&self) -> Result<()> {
         self.feed.close();
-        let closed = if self.detach() { self.leave().await } else { self.flush_within(LEAVE_LIMIT).await };
+        let closed = if self.detach() { self.leave().await } else { self.flush_within(LEAVE_TIMEOUT).await };
         if self.feed.is_committed() {
             return closed;
         }
@@ -146,10 +146,10 @@ impl Reading {
     }
 
     async fn leave(&self) -> Result<()> {
-        let left = within(&SystemClock, LEAVE_LIMIT, async {
+        let left = within(&SystemClock, LEAVE_TIMEOUT, async {
             // A member that ends in a rebalance never learns the new generation, which its commit would need.
             let flushed =
-                if self.feed.is_committed() { Ok(()) } else { self.flush_within(LAST_FLUSH_LIMIT).await };
+                if self.feed.is_committed() { Ok(()) } else { self.flush_within(LAST_FLUSH_TIMEOUT).await };
             self.member.stop().await;
             if self.feed.is_committed() { Ok(()) } else { flushed }
         });
@@ -168,14 +168,14 @@ impl Reading {
     }
 }
 
-impl Drop for Reading {
+impl Drop for TopicConsumer {
     fn drop(&mut self) {
         self.feed.close();
         self.detach();
     }
 }
 
-pub(super) struct Retries {
+pub(super) struct RetryConsumer {
     pub(super) topic: Topic,
     main: Topic,
     consumers: Arc<Consumers>,
@@ -188,12 +188,12 @@ pub(super) struct Retries {
 }
 
 enum State {
-    Waiting,
-    Reading(Arc<Reading>),
+    Idle,
+    Consuming(Arc<TopicConsumer>),
     Closed,
 }
 
-impl Retries {
+impl RetryConsumer {
     pub(super) fn watch(
         consumers: &Arc<Consumers>,
         [main, topic]: [&Topic; 2],
@@ -207,7 +207,7 @@ impl Retries {
             consumers: Arc::clone(consumers),
             destinations: Arc::clone(destinations),
             arrived: Arc::clone(arrived),
-            state: Mutex::new(State::Waiting),
+            state: Mutex::new(State::Idle),
             fault: Mutex::default(),
             _watcher: Arc::clone(&watcher),
         });
@@ -215,26 +215,26 @@ impl Retries {
         Ok(retries)
     }
 
-    pub(super) fn reading(&self) -> Option<Arc<Reading>> {
+    pub(super) fn consumer(&self) -> Option<Arc<TopicConsumer>> {
         match &*self.state.lock() {
-            State::Reading(reading) => Some(Arc::clone(reading)),
-            State::Waiting | State::Closed => None,
+            State::Consuming(consumer) => Some(Arc::clone(consumer)),
+            State::Idle | State::Closed => None,
         }
     }
 
     /// Returns the reason why no retries arrive.
     pub(super) fn health(&self) -> Result<()> {
-        self.reading().map_or(Ok(()), |reading| reading.health())?;
+        self.consumer().map_or(Ok(()), |consumer| consumer.health())?;
         self.fault.lock().clone().map_or(Ok(()), |error| Err(error.with_transient(true)))
     }
 
     /// Joins the group, unless the source has done so, or is closed.
     pub(super) fn join(&self) {
         let mut state = self.state.lock();
-        if matches!(*state, State::Waiting) {
+        if matches!(*state, State::Idle) {
             let feed = Feed::new(&self.topic, CLASSES as usize, &self.destinations, &self.arrived);
-            match Reading::start(&self.consumers, &self.main, feed) {
-                Ok(reading) => *state = State::Reading(Arc::new(reading)),
+            match TopicConsumer::start(&self.consumers, &self.main, feed) {
+                Ok(consumer) => *state = State::Consuming(Arc::new(consumer)),
                 // The watcher tries again.
                 Err(error) => self.report(Some(error)),
             }
@@ -243,7 +243,7 @@ impl Retries {
 
     pub(super) async fn close(&self) -> Result<()> {
         let last = replace(&mut *self.state.lock(), State::Closed);
-        if let State::Reading(reading) = last { reading.close().await } else { Ok(()) }
+        if let State::Consuming(consumer) = last { consumer.close().await } else { Ok(()) }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -258,57 +258,61 @@ impl Retries {
     }
 
     /// Finds the partitions again if that is due. Blocks.
-    pub(super) fn list(&self, inspector: Inspector<'_>, survey: &mut Survey) -> Result<()> {
+    pub(super) fn refresh_partitions(
+        &self,
+        inspector: Inspector<'_>,
+        known: &mut RetryTopicState,
+    ) -> Result<()> {
         let now = SystemClock.now();
-        if survey.listed_until.is_some_and(|until| now < until) {
+        if known.listed_until.is_some_and(|until| now < until) {
             return Ok(());
         }
-        let (partitions, is_whole) = match inspector.led_partitions(&self.topic) {
+        let (partitions, is_whole) = match inspector.partitions_with_leader(&self.topic) {
             Ok(found) => found,
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => {
                 // A topic that does not exist has no retries, and new ones wait in the process.
                 self.report(Some(error).filter(|error| error.kind() == ErrorKind::Refused));
-                *survey = Survey::default();
+                *known = RetryTopicState::default();
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         self.report(None);
-        survey.partitions = partitions;
-        survey.listed_until =
+        known.partitions = partitions;
+        known.listed_until =
             is_whole.then(|| after(now, self.consumers.clients.cluster.options.refresh_interval()));
         Ok(())
     }
 
     /// Joins or leaves the group, or renews the backup, as the `ends` of the topic demand. Blocks.
-    pub(super) fn review(
+    pub(super) fn check(
         &self,
         inspector: Inspector<'_>,
-        survey: &mut Survey,
+        known: &mut RetryTopicState,
         ends: &ByPartition<i64>,
     ) -> Result<()> {
-        let (now, reading) = (SystemClock.now(), self.reading());
-        let is_busy = reading.as_ref().is_some_and(|reading| !reading.feed.is_idle());
+        let (now, consumer) = (SystemClock.now(), self.consumer());
+        let is_busy = consumer.as_ref().is_some_and(|consumer| !consumer.feed.is_idle());
         let quiet_since =
-            survey.ends.take().filter(|(last, _)| last == ends && !is_busy).map(|(_, since)| since);
-        survey.renew_at = survey.renew_at.filter(|_| quiet_since.is_some());
-        survey.ends = Some((ends.clone(), quiet_since.unwrap_or(now)));
-        let lingers = reading.is_some() && now < after(quiet_since.unwrap_or(now), LINGER);
-        if lingers || survey.renew_at.is_some_and(|at| now < at) {
+            known.ends.take().filter(|(last, _)| last == ends && !is_busy).map(|(_, since)| since);
+        known.renew_at = known.renew_at.filter(|_| quiet_since.is_some());
+        known.ends = Some((ends.clone(), quiet_since.unwrap_or(now)));
+        let lingers = consumer.is_some() && now < after(quiet_since.unwrap_or(now), LINGER);
+        if lingers || known.renew_at.is_some_and(|at| now < at) {
             return Ok(());
         }
         let is_needed = ends.values().any(|end| *end > 0)
             && !self.back_up(inspector, ends).inspect_err(|_| {
                 // New records may wait. A member reports it if the coordinator stays away.
-                if survey.renew_at.is_none() {
+                if known.renew_at.is_none() {
                     self.join();
                 }
             })?;
         // A source that has joined looks again at the same interval.
-        survey.renew_at = (!is_needed || reading.is_some()).then(|| after(now, RENEWAL_INTERVAL));
-        match reading {
+        known.renew_at = (!is_needed || consumer.is_some()).then(|| after(now, RENEWAL_INTERVAL));
+        match consumer {
             _ if is_needed => self.join(),
-            Some(reading) => self.leave(&reading),
+            Some(consumer) => self.leave(&consumer),
             None => {}
         }
         Ok(())
@@ -335,18 +339,18 @@ impl Retries {
         }
     }
 
-    fn leave(&self, reading: &Reading) {
+    fn leave(&self, consumer: &TopicConsumer) {
         let mut state = self.state.lock();
-        if matches!(*state, State::Reading(_)) && reading.feed.close_if_idle() {
-            reading.member.resign();
-            *state = State::Waiting;
+        if matches!(*state, State::Consuming(_)) && consumer.feed.close_if_idle() {
+            consumer.member.force_leave();
+            *state = State::Idle;
         }
     }
 }
 
 /// The watcher's knowledge about the retries of one queue.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct RetryTopicState {
     /// The partitions whose ends the watcher asks for, and the time until which that list holds.
     pub(super) partitions: Vec<i32>,
     listed_until: Option<Instant>,
@@ -356,9 +360,9 @@ pub(super) struct Survey {
     renew_at: Option<Instant>,
 }
 
-impl Survey {
+impl RetryTopicState {
     /// Makes the next round list the partitions again.
-    pub(super) fn doubt(&mut self) {
+    pub(super) fn invalidate_partitions(&mut self) {
         self.listed_until = None;
     }
 }

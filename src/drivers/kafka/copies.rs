@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::message::Message;
 
 /// The time limit for a copy. The engine gives up after 10 s.
-const LIMIT: Duration = Duration::from_secs(9);
+const TIMEOUT: Duration = Duration::from_secs(9);
 
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(7 * 86_400);
 
@@ -33,7 +33,7 @@ pub(super) struct Copies {
 impl Copies {
     pub(super) fn new(cluster: &Arc<Cluster>) -> Self {
         Self {
-            producer: Producer::new(cluster, "retry", LIMIT, cluster.options.copier()),
+            producer: Producer::new(cluster, "retry", TIMEOUT, cluster.options.copier()),
             turn: AtomicU32::new(0),
         }
     }

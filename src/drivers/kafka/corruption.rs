@@ -90,7 +90,7 @@ pub(super) fn locate<'a>(
 }
 
 /// Finds the ends of the bad batches of a feed, and resumes the partitions that can be read again.
-pub(super) fn review(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
+pub(super) fn recheck(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
     for cursor in cursors(feed) {
         let now = SystemClock.now();
         let Some(known) = cursor.corruption.as_ref().filter(|known| known.recheck_at <= now) else {

@@ -18,14 +18,14 @@ use crate::message::Message;
 use crate::source::{DeadLetter, Destination, SourceOptions};
 
 /// The time limit for a dead letter on another broker. The engine gives up on a whole batch after 10 s.
-const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(8);
+const OTHER_BROKER_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) struct Destinations {
     /// The name of the queue, which can be one of several that a source reads.
     queue: String,
     pub(super) topics: Topics,
     /// The queue that replaces the topic for dead letters.
-    pub(super) elsewhere: Option<Elsewhere>,
+    pub(super) external: Option<ExternalQueue>,
     /// True if the source discards its dead letters, so that their topic need not exist.
     discards: bool,
     /// The reason why retries must wait in the process.
@@ -38,20 +38,20 @@ pub(super) struct Destinations {
 }
 
 /// A queue of another broker.
-pub(super) struct Elsewhere {
+pub(super) struct ExternalQueue {
     broker: Broker,
     queue: String,
 }
 
 impl Destinations {
     pub(super) fn new(queue: &str, topics: Topics, options: &SourceOptions) -> Self {
-        let elsewhere = options.dead_letter_broker().filter(|_| matches!(topics, Topics::Queue { .. }));
-        let elsewhere = elsewhere
-            .map(|broker| Elsewhere { broker: broker.clone(), queue: options.dead_letters_of(queue) });
+        let external = options.dead_letter_broker().filter(|_| matches!(topics, Topics::Queue { .. }));
+        let external = external
+            .map(|broker| ExternalQueue { broker: broker.clone(), queue: options.dead_letters_of(queue) });
         Self {
             queue: queue.into(),
             topics,
-            elsewhere,
+            external,
             discards: options.discard_dead_letters,
             refusal: Mutex::default(),
             on_retry: OnceLock::new(),
@@ -71,27 +71,27 @@ impl Destinations {
     }
 
     fn shorten(&self, delay: Duration) -> Duration {
-        let limit = *self.longest_delay.lock();
-        if delay > limit {
+        let longest = *self.longest_delay.lock();
+        if delay > longest {
             self.shortened_delay.call_once(|| {
                 tracing::warn!(
-                    target: LOG, topic = self.topics.retries().name, ?limit,
+                    target: LOG, topic = self.topics.retries().name, limit = ?longest,
                     "a message will be retried earlier than requested, because a retry can wait for at most 7 \
                      days on Kafka, and for half of the retry topic's `retention.ms`; use shorter delays"
                 );
             });
         }
-        delay.min(limit)
+        delay.min(longest)
     }
 
     /// Returns true if dead letters go to a topic of this cluster.
     pub(super) fn needs_dead_letter_topic(&self) -> bool {
-        self.elsewhere.is_none() && !self.discards
+        self.external.is_none() && !self.discards
     }
 
     pub(super) fn of_dead_letters(&self) -> Destination {
-        match &self.elsewhere {
-            Some(Elsewhere { broker, queue }) => {
+        match &self.external {
+            Some(ExternalQueue { broker, queue }) => {
                 Destination::OtherBroker { system: broker.system(), queue: queue.clone() }
             }
             None => Destination::Queue(self.topics.dead_letters().name.clone()),
@@ -149,14 +149,14 @@ impl Destinations {
             _ => letter.clone(),
         };
         let letter = letter.with_attempt(1);
-        match &self.elsewhere {
-            Some(elsewhere) => elsewhere.publish(letter).await,
+        match &self.external {
+            Some(external) => external.publish(letter).await,
             None => copies.write(self.topics.dead_letters(), &letter, Duration::ZERO).await,
         }
     }
 }
 
-impl Elsewhere {
+impl ExternalQueue {
     /// Returns an error if the queue is missing. The permission to publish may be the only one there.
     pub(super) async fn check(&self) -> Result<()> {
         match self.broker.stats(&self.queue).await {
@@ -171,7 +171,7 @@ impl Elsewhere {
 
     async fn publish(&self, letter: Message) -> Result<()> {
         let published =
-            within(&SystemClock, OTHER_BROKER_LIMIT, self.broker.publish(&self.queue, letter.into_copy()));
+            within(&SystemClock, OTHER_BROKER_TIMEOUT, self.broker.publish(&self.queue, letter.into_copy()));
         let timeout = || Error::new(ErrorKind::Timeout, "dead-letter").with_context("queue", &self.queue);
         published.await.ok_or_else(timeout)?
     }

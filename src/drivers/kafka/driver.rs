@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::LOG;
-use super::checks::{RetryRights, check_retries, inspect, is_missing};
+use super::checks::{RetryPermissions, check_retries, inspect, is_missing};
 use super::clients::{Inspector, without};
-use super::consumers::{Consumers, Reading, Retries};
+use super::consumers::{Consumers, RetryConsumer, TopicConsumer};
 use super::destinations::Destinations;
-use super::feed::{Corruption, Feed, Partition, Room, Shares, Token};
+use super::feed::{Budget, Corruption, Feed, Partition, Shares, Token};
 use super::message::Record;
 use super::names::{Role, Selection, Topic, Topics};
 use super::threads::TICK;
@@ -29,7 +29,7 @@ use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, PartitionLimits, SourceOptions};
 
 /// The time without a record after which a stopped partition counts as a stall of the source.
-const QUIET: Duration = Duration::from_secs(20);
+const STALL_AFTER: Duration = Duration::from_secs(20);
 
 /// The longest time between two fetches. The feeds announce their records, so this finds only a thread that has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,18 +38,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CONCURRENT_CHECKS: usize = 8;
 
 /// The longest wait for the first commit of a group that starts at the end. Another program may never commit.
-const FIRST_COMMIT_LIMIT: Duration = Duration::from_secs(10);
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const GAPS: &str = "are stalled, because each has about 1,000 records that are not acked yet; check for slow \
      handlers, and for earlier warnings about the retry topic";
-const WITHHELD: &str = "are not delivering their records; check for a partition without a leader, an \
+const STALLED: &str = "are not delivering their records; check for a partition without a leader, an \
     exceeded quota, or a transaction that a producer has left open";
 const DELAYS: &str = "hold too many waiting retries, so newer retries may run late; if this persists, add \
     partitions to that topic";
 
 pub(super) struct KafkaDriver {
     name: String,
-    inputs: Inputs,
+    queues: SourceQueues,
     /// The time of the last fetch that has found records.
     fetched_at: Mutex<Instant>,
     /// Decides which topic is asked first, so that none holds up the others.
@@ -65,10 +65,10 @@ impl KafkaDriver {
         name: &str,
         options: &SourceOptions,
     ) -> Result<Self> {
-        let inputs = Inputs::open(consumers, name, options).await?;
+        let queues = SourceQueues::open(consumers, name, options).await?;
         Ok(Self {
             name: name.into(),
-            inputs,
+            queues,
             fetched_at: Mutex::new(SystemClock.now()),
             turn: 0.into(),
             limits: Mutex::default(),
@@ -77,10 +77,10 @@ impl KafkaDriver {
     }
 
     /// Returns `None` if no partition can hold up another.
-    fn shares(&self, readings: &[Arc<Reading>]) -> Option<Shares> {
+    fn shares(&self, topic_consumers: &[Arc<TopicConsumer>]) -> Option<Shares> {
         let limits = (*self.limits.lock())?;
         // The partitions of other members count, too, because a rebalance can bring them while the pool is full.
-        let feeds = readings.iter().map(|reading| &reading.feed);
+        let feeds = topic_consumers.iter().map(|consumer| &consumer.feed);
         let partitions =
             feeds.clone().map(|feed| feed.partition_count.max(feed.assignment().partitions.len())).sum();
         if partitions < 2 {
@@ -97,7 +97,7 @@ impl KafkaDriver {
 
     fn announce_room(&self) {
         if self.awaits_room.load(Ordering::SeqCst) {
-            self.inputs.arrived.notify_one();
+            self.queues.arrived.notify_one();
         }
     }
 }
@@ -111,9 +111,9 @@ impl Driver for KafkaDriver {
 
     fn dead_letter_destination(&self, message: &Message) -> Destination {
         // Each topic of a list or a pattern has its own dead letters.
-        let (inputs, record) = (self.inputs.all(), message.metadata::<Record>());
-        let origin = inputs.iter().map(|input| input.destinations()).find(|destinations| {
-            inputs.len() == 1
+        let (queues, record) = (self.queues.all(), message.metadata::<Record>());
+        let origin = queues.iter().map(|queue| queue.destinations()).find(|destinations| {
+            queues.len() == 1
                 || record.is_some_and(|record| *record.topic == *destinations.topics.first().name)
         });
         origin.map_or(Destination::Unknown, |destinations| destinations.of_dead_letters())
@@ -121,7 +121,7 @@ impl Driver for KafkaDriver {
 
     fn facts(&self) -> SourceFacts {
         let capabilities = Capabilities::new().with_retries_overtake(true).with_partitioned(true);
-        let keys = KeyFacts { is_left_to_consumer: self.inputs.is_keyed, ..KeyFacts::default() };
+        let keys = KeyFacts { is_left_to_consumer: self.queues.is_keyed, ..KeyFacts::default() };
         SourceFacts {
             poll_interval: POLL_INTERVAL,
             needs_checks: true,
@@ -132,16 +132,16 @@ impl Driver for KafkaDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        let mut room = Room { records: max, bytes };
+        let mut budget = Budget { records: max, bytes };
         let mut fetched = Vec::new();
-        let mut readings = self.inputs.readings();
-        let mut shares = self.shares(&readings);
-        readings.retain(|reading| reading.feed.has_available());
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % readings.len().max(1);
-        readings.rotate_left(first);
-        let commits: Vec<_> = readings
+        let mut topic_consumers = self.queues.topic_consumers();
+        let mut shares = self.shares(&topic_consumers);
+        topic_consumers.retain(|consumer| consumer.feed.has_available());
+        let first = self.turn.fetch_add(1, Ordering::Relaxed) % topic_consumers.len().max(1);
+        topic_consumers.rotate_left(first);
+        let commits: Vec<_> = topic_consumers
             .iter()
-            .filter_map(|reading| reading.take(&mut room, shares.as_mut(), &mut fetched))
+            .filter_map(|consumer| consumer.take(&mut budget, shares.as_mut(), &mut fetched))
             .collect();
         if let Some(shares) = shares {
             fetched.iter().for_each(|(message, token)| token.enter_prefetch(message));
@@ -149,7 +149,7 @@ impl Driver for KafkaDriver {
         }
         join_all(commits).await;
         if fetched.is_empty() {
-            self.inputs.health()?;
+            self.queues.health()?;
         } else {
             *self.fetched_at.lock() = SystemClock.now();
         }
@@ -172,7 +172,7 @@ impl Driver for KafkaDriver {
             token
                 .feed()?
                 .destinations
-                .store(&self.inputs.consumers.clients.copies, action, token.dead_letter())
+                .store(&self.queues.consumers.clients.copies, action, token.dead_letter())
                 .await?;
             apply(token, action)
         });
@@ -180,17 +180,17 @@ impl Driver for KafkaDriver {
     }
 
     async fn wait(&self) {
-        let due = self.inputs.readings().iter().filter_map(|reading| reading.feed.next_due()).min();
+        let due = self.queues.topic_consumers().iter().filter_map(|consumer| consumer.feed.next_due()).min();
         let limit =
             due.map_or(LONGEST_WAIT, |due| due.duration_since(SystemClock.wall()).unwrap_or_default());
-        within(&SystemClock, limit, self.inputs.arrived.notified()).await;
+        within(&SystemClock, limit, self.queues.arrived.notified()).await;
     }
 
     async fn check(&self, Check { is_first, .. }: Check) -> Result<Findings> {
         if !is_first {
-            self.inputs.refresh().await?;
+            self.queues.refresh().await?;
         }
-        Ok(find(&self.inputs, after(*self.fetched_at.lock(), QUIET) <= SystemClock.now()))
+        Ok(findings(&self.queues, after(*self.fetched_at.lock(), STALL_AFTER) <= SystemClock.now()))
     }
 
     fn note_retry(&self, token: &Token, retry: WaitingRetry) {
@@ -221,11 +221,14 @@ impl Driver for KafkaDriver {
     }
 
     async fn flush(&self) -> Result<()> {
-        join_all(self.inputs.readings().iter().map(|reading| reading.flush())).await.into_iter().collect()
+        join_all(self.queues.topic_consumers().iter().map(|consumer| consumer.flush()))
+            .await
+            .into_iter()
+            .collect()
     }
 
     async fn close(&self) -> Result<()> {
-        self.inputs.close().await
+        self.queues.close().await
     }
 }
 
@@ -257,7 +260,7 @@ fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
     results
 }
 
-pub(super) struct Inputs {
+pub(super) struct SourceQueues {
     pub(super) consumers: Arc<Consumers>,
     /// Wakes the driver when a fetch may find something.
     pub(super) arrived: Arc<Notify>,
@@ -267,18 +270,18 @@ pub(super) struct Inputs {
     pub(super) is_keyed: bool,
     selection: Selection,
     options: SourceOptions,
-    all: Mutex<Arc<[Arc<Input>]>>,
+    all: Mutex<Arc<[Arc<SourceQueue>]>>,
     refreshed_at: Mutex<Instant>,
 }
 
-impl Inputs {
+impl SourceQueues {
     /// Checks the queues that a name stands for, and waits until their member has joined its group.
     pub(super) async fn open(
         consumers: &Arc<Consumers>,
         name: &str,
         options: &SourceOptions,
     ) -> Result<Self> {
-        let mut inputs = Self {
+        let mut queues = Self {
             consumers: Arc::clone(consumers),
             arrived: Arc::default(),
             refusal: Mutex::default(),
@@ -289,33 +292,33 @@ impl Inputs {
             refreshed_at: Mutex::new(SystemClock.now()),
         };
         let opening = consumers.members.opening();
-        let queues = consumers.patterns.select(&consumers.clients, &inputs.selection, options).await?;
-        let checks = Vec::from_iter(queues.iter().map(|queue| inputs.check(queue)));
+        let names = consumers.patterns.select(&consumers.clients, &queues.selection, options).await?;
+        let checks = Vec::from_iter(names.iter().map(|queue| queues.check(queue)));
         let mut checked: Vec<_> = stream::iter(checks).buffered(CONCURRENT_CHECKS).collect().await;
-        if inputs.has_pattern() {
+        if queues.has_pattern() {
             // Even without a topic, a pattern needs a group.
             consumers.clients.cluster.options.names.group_of(options)?;
-            checked = inputs.treat_as_running(checked);
+            checked = queues.treat_as_running(checked);
         }
-        all_or_errors(checked)?.into_iter().try_for_each(|queue| inputs.start(queue))?;
+        all_or_errors(checked)?.into_iter().try_for_each(|queue| queues.start(queue))?;
         drop(opening);
-        inputs.is_keyed = inputs.all().iter().any(|input| input.is_keyed);
-        try_join_all(inputs.all().iter().map(|input| input.until_joined())).await?;
-        Ok(inputs)
+        queues.is_keyed = queues.all().iter().any(|queue| queue.is_keyed);
+        try_join_all(queues.all().iter().map(|queue| queue.until_joined())).await?;
+        Ok(queues)
     }
 
     /// Applies the rules of a running pattern at its start, so that a restart changes nothing.
     ///
     /// A topic that cannot be read stops no other. If the group has commits in any topic, the others are new, and have
     /// only new records.
-    fn treat_as_running(&self, mut checked: Vec<Result<Checked>>) -> Vec<Result<Checked>> {
+    fn treat_as_running(&self, mut checked: Vec<Result<CheckedQueue>>) -> Vec<Result<CheckedQueue>> {
         if checked.iter().any(Result::is_ok) {
             let refused = checked.extract_if(.., |queue| queue.as_ref().is_err_and(is_missing));
             *self.refusal.lock() = refused.last().and_then(Result::err);
         }
         let is_per_partition = self.consumers.clients.cluster.options.is_latest_per_partition;
-        if !is_per_partition && checked.iter().flatten().any(Checked::skips_nothing) {
-            return checked.into_iter().map(|queue| queue.map(Checked::skip_nothing)).collect();
+        if !is_per_partition && checked.iter().flatten().any(CheckedQueue::skips_nothing) {
+            return checked.into_iter().map(|queue| queue.map(CheckedQueue::skip_nothing)).collect();
         }
         checked
     }
@@ -324,32 +327,32 @@ impl Inputs {
         matches!(self.selection, Selection::Pattern(_))
     }
 
-    async fn check(&self, queue: &str) -> Result<Checked> {
-        let checked = Checked::new(&self.consumers, queue, &self.options, &self.arrived).await?;
+    async fn check(&self, queue: &str) -> Result<CheckedQueue> {
+        let checked = CheckedQueue::new(&self.consumers, queue, &self.options, &self.arrived).await?;
         Ok(if self.has_pattern() { checked.skip_retries() } else { checked })
     }
 
-    fn start(&self, queue: Checked) -> Result<()> {
-        let (input, mut all) = (queue.start(&self.consumers, &self.arrived)?, self.all.lock());
-        *all = all.iter().cloned().chain([Arc::new(input)]).collect();
+    fn start(&self, queue: CheckedQueue) -> Result<()> {
+        let (queue, mut all) = (queue.start(&self.consumers, &self.arrived)?, self.all.lock());
+        *all = all.iter().cloned().chain([Arc::new(queue)]).collect();
         Ok(())
     }
 
-    pub(super) fn all(&self) -> Arc<[Arc<Input>]> {
+    pub(super) fn all(&self) -> Arc<[Arc<SourceQueue>]> {
         Arc::clone(&self.all.lock())
     }
 
-    pub(super) fn readings(&self) -> Vec<Arc<Reading>> {
-        self.all().iter().flat_map(|input| input.readings()).collect()
+    pub(super) fn topic_consumers(&self) -> Vec<Arc<TopicConsumer>> {
+        self.all().iter().flat_map(|queue| queue.topic_consumers()).collect()
     }
 
     /// Returns an error if no queue works. It would pause the others, so the next look reports a fault of only some.
     pub(super) fn health(&self) -> Result<()> {
-        let inputs = self.all();
-        let mut errors: Vec<_> = inputs.iter().filter_map(|input| input.health().err()).collect();
+        let queues = self.all();
+        let mut errors: Vec<_> = queues.iter().filter_map(|queue| queue.health().err()).collect();
         // A topic that is deleted no longer matches.
         errors.retain(|error| !self.has_pattern() || error.kind() != ErrorKind::NotFound);
-        let is_total = errors.len() == inputs.len();
+        let is_total = errors.len() == queues.len();
         errors.sort_by_key(Error::is_transient);
         errors.into_iter().next().filter(|error| is_total || !error.is_transient()).map_or(Ok(()), Err)
     }
@@ -364,19 +367,20 @@ impl Inputs {
             self.follow_pattern().await?;
         }
         *self.refreshed_at.lock() = SystemClock.now();
-        let inputs = self.all();
-        let checks = Vec::from_iter(inputs.iter().map(|input| input.check_retries()));
+        let queues = self.all();
+        let checks = Vec::from_iter(queues.iter().map(|queue| queue.check_retries()));
         stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).try_collect().await
     }
 
     async fn follow_pattern(&self) -> Result<()> {
         let mut new =
             self.consumers.patterns.select(&self.consumers.clients, &self.selection, &self.options).await?;
-        let is_gone =
-            |input: &Input| input.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound);
+        let is_gone = |queue: &SourceQueue| {
+            queue.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound)
+        };
         let all = self.all();
         *self.all.lock() =
-            all.iter().filter(|input| new.remove(&input.queue) || !is_gone(input)).cloned().collect();
+            all.iter().filter(|queue| new.remove(&queue.name) || !is_gone(queue)).cloned().collect();
 
         let _opening = self.consumers.members.opening();
         let add = |queue: String| async move {
@@ -393,13 +397,13 @@ impl Inputs {
 
     pub(super) async fn close(&self) -> Result<()> {
         // The shared clients end with their last source, also if the program keeps a closed one.
-        let inputs = take(&mut *self.all.lock());
-        join_all(inputs.iter().map(|input| input.close())).await.into_iter().collect()
+        let queues = take(&mut *self.all.lock());
+        join_all(queues.iter().map(|queue| queue.close())).await.into_iter().collect()
     }
 }
 
 /// Returns one error for all queues that lack something.
-fn all_or_errors(checked: Vec<Result<Checked>>) -> Result<Vec<Checked>> {
+fn all_or_errors(checked: Vec<Result<CheckedQueue>>) -> Result<Vec<CheckedQueue>> {
     let errors: Vec<_> = checked.iter().filter_map(|result| result.as_ref().err()).collect();
     if errors.len() < 2 || !errors.iter().copied().all(is_missing) {
         return checked.into_iter().collect();
@@ -409,14 +413,14 @@ fn all_or_errors(checked: Vec<Result<Checked>>) -> Result<Vec<Checked>> {
 }
 
 /// A queue that has passed its checks.
-pub(super) struct Checked {
+pub(super) struct CheckedQueue {
     queue: String,
     is_keyed: bool,
     feed: Arc<Feed>,
-    rights: Option<RetryRights>,
+    permissions: Option<RetryPermissions>,
 }
 
-impl Checked {
+impl CheckedQueue {
     pub(super) async fn new(
         consumers: &Arc<Consumers>,
         queue: &str,
@@ -426,7 +430,7 @@ impl Checked {
         let clients = &consumers.clients;
         let topics = clients.cluster.options.names.topics(queue, options)?;
         let destinations = Arc::new(Destinations::new(queue, topics, options));
-        let (rights, topic) = (inspect(consumers, &destinations).await?, destinations.topics.first());
+        let (permissions, topic) = (inspect(consumers, &destinations).await?, destinations.topics.first());
         let counted = topic.clone();
         let partitions = clients.inspect("open", move |inspector| inspector.partitions(&counted)).await?;
         let feed = Feed::new(topic, partitions.len(), &destinations, arrived);
@@ -436,7 +440,7 @@ impl Checked {
             feed.skipped_partitions.store(skipped.await?, SeqCst);
         }
         let is_keyed = topic.role == Role::Main && clients.is_keyed(&topic.name).await?;
-        Ok(Self { queue: queue.into(), is_keyed, feed, rights })
+        Ok(Self { queue: queue.into(), is_keyed, feed, permissions })
     }
 
     /// Returns true if the group has commits in this topic, or does not start at the end.
@@ -457,13 +461,13 @@ impl Checked {
     }
 
     /// Starts to read, and does not wait for the group.
-    pub(super) fn start(self, consumers: &Arc<Consumers>, arrived: &Arc<Notify>) -> Result<Input> {
-        let Self { queue, is_keyed, feed, rights } = self;
-        let main = Arc::new(Reading::start(consumers, &feed.topic.clone(), feed)?);
+    pub(super) fn start(self, consumers: &Arc<Consumers>, arrived: &Arc<Notify>) -> Result<SourceQueue> {
+        let Self { queue, is_keyed, feed, permissions } = self;
+        let main = Arc::new(TopicConsumer::start(consumers, &feed.topic.clone(), feed)?);
         let (consumers, arrived) = (Arc::clone(consumers), Arc::clone(arrived));
-        let input = Input { queue, is_keyed, main, retries: OnceLock::new(), consumers, arrived };
-        rights.map_or(Ok(()), |rights| input.adopt(rights))?;
-        Ok(input)
+        let queue = SourceQueue { name: queue, is_keyed, main, retries: OnceLock::new(), consumers, arrived };
+        permissions.map_or(Ok(()), |permissions| queue.adopt(permissions))?;
+        Ok(queue)
     }
 }
 
@@ -488,28 +492,28 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     Ok(0)
 }
 
-pub(super) struct Input {
-    pub(super) queue: String,
+pub(super) struct SourceQueue {
+    pub(super) name: String,
     pub(super) is_keyed: bool,
-    pub(super) main: Arc<Reading>,
+    pub(super) main: Arc<TopicConsumer>,
     /// Set once the source may read the retries.
-    retries: OnceLock<Arc<Retries>>,
+    retries: OnceLock<Arc<RetryConsumer>>,
     consumers: Arc<Consumers>,
     arrived: Arc<Notify>,
 }
 
-impl Input {
+impl SourceQueue {
     pub(super) fn destinations(&self) -> &Arc<Destinations> {
         &self.main.feed.destinations
     }
 
     /// Waits until the member has joined its group. Only the first queues of a broker wait for a rebalance.
     pub(super) async fn until_joined(&self) -> Result<()> {
-        let Reading { feed, member, .. } = &*self.main;
+        let TopicConsumer { feed, member, .. } = &*self.main;
         member.until_joined().await?;
         let skipped @ 1.. = feed.skipped_partitions.load(SeqCst) else { return Ok(()) };
         // Records from now on must not be skipped, so the group needs its start first.
-        let started = within(&SystemClock, FIRST_COMMIT_LIMIT, async {
+        let started = within(&SystemClock, FIRST_COMMIT_TIMEOUT, async {
             loop {
                 let topic = feed.topic.clone();
                 let all = Vec::from_iter(0..skipped);
@@ -532,8 +536,8 @@ impl Input {
     }
 
     /// Returns the topics that are being read.
-    pub(super) fn readings(&self) -> impl Iterator<Item = Arc<Reading>> + use<> {
-        once(Arc::clone(&self.main)).chain(self.retries.get().and_then(|retries| retries.reading()))
+    pub(super) fn topic_consumers(&self) -> impl Iterator<Item = Arc<TopicConsumer>> + use<> {
+        once(Arc::clone(&self.main)).chain(self.retries.get().and_then(|retries| retries.consumer()))
     }
 
     /// Returns the reason why no records arrive.
@@ -547,19 +551,20 @@ impl Input {
         if destinations.refusal.lock().is_none() {
             return Ok(());
         }
-        let rights = check_retries(&self.consumers.clients, destinations.topics.retries()).await;
-        rights.unknown().map_or(Ok(()), Err)?;
-        self.adopt(rights)
+        let permissions = check_retries(&self.consumers.clients, destinations.topics.retries()).await;
+        permissions.unknown().map_or(Ok(()), Err)?;
+        self.adopt(permissions)
     }
 
-    fn adopt(&self, rights: RetryRights) -> Result<()> {
+    fn adopt(&self, permissions: RetryPermissions) -> Result<()> {
         let destinations = self.destinations();
         // Retries of other processes are read even without the permission to write.
         if let Topics::Queue { main, retries, .. } = &destinations.topics
-            && rights.reading.is_empty()
+            && permissions.reading.is_empty()
             && self.retries.get().is_none()
         {
-            let retries = Retries::watch(&self.consumers, [main, retries], destinations, &self.arrived)?;
+            let retries =
+                RetryConsumer::watch(&self.consumers, [main, retries], destinations, &self.arrived)?;
             let reader = Arc::downgrade(self.retries.get_or_init(|| retries));
             destinations.on_retry(move || {
                 if let Some(retries) = reader.upgrade() {
@@ -567,7 +572,7 @@ impl Input {
                 }
             });
         }
-        *destinations.refusal.lock() = rights.refusal();
+        *destinations.refusal.lock() = permissions.refusal();
         Ok(())
     }
 
@@ -582,25 +587,26 @@ impl Input {
 /// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
 ///
 /// While other partitions deliver, its consumer would change between a stall and work every few seconds.
-pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
-    let (mut findings, all, readings) = (Findings::default(), inputs.all(), inputs.readings());
+pub(super) fn findings(queues: &SourceQueues, is_quiet: bool) -> Findings {
+    let (mut findings, all, topic_consumers) = (Findings::default(), queues.all(), queues.topic_consumers());
     let about_partitions = |cause: &str, find: fn(&Feed) -> Vec<i32>| {
-        let mut found = readings.iter().map(|reading| (find(&reading.feed), &reading.feed.topic.name));
+        let mut found =
+            topic_consumers.iter().map(|consumer| (find(&consumer.feed), &consumer.feed.topic.name));
         let (partitions, topic) = found.find(|(partitions, _)| !partitions.is_empty())?;
         Some(format!("partitions {partitions:?} of topic {topic:?} {cause}"))
     };
 
-    let refusal = inputs.refusal.lock().clone();
-    let fault = all.iter().find_map(|input| input.health().err()).filter(|_| inputs.health().is_ok());
+    let refusal = queues.refusal.lock().clone();
+    let fault = all.iter().find_map(|queue| queue.health().err()).filter(|_| queues.health().is_ok());
     let blockages = [
         (
             "new topic",
             refusal.map(|error| format!("a topic that matches the pattern is not being consumed: {error}")),
         ),
         ("topic", fault.map(|error| format!("one of the source's topics cannot be consumed: {error}"))),
-        ("corrupt", about_corruption(&readings, describe_corruption)),
+        ("corrupt", about_corruption(&topic_consumers, describe_corruption)),
         ("gaps", about_partitions(GAPS, |feed| feed.partitions_that(Partition::has_too_many_gaps))),
-        ("withheld", about_partitions(WITHHELD, |feed| feed.withheld.lock().clone())),
+        ("withheld", about_partitions(STALLED, |feed| feed.stalled_partitions.lock().clone())),
     ];
     for (subject, text) in blockages {
         match text {
@@ -610,7 +616,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         }
     }
 
-    if let Some(text) = about_corruption(&readings, advise_skipping) {
+    if let Some(text) = about_corruption(&topic_consumers, advise_skipping) {
         findings.warn("skip", text);
     }
     if all.is_empty() {
@@ -620,16 +626,16 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
              user has the `Describe` permission on the topics",
         );
     }
-    if let Some(input) = all.iter().find(|input| input.is_keyed && !inputs.is_keyed) {
+    if let Some(queue) = all.iter().find(|queue| queue.is_keyed && !queues.is_keyed) {
         let text = format!(
             "the new topic {:?} is a keyed queue, but the source was opened without one; restart the consumer \
              to keep its order, unless it has `ordered_by_key`",
-            input.queue
+            queue.name
         );
         findings.warn("keys", text);
     }
-    let refused = all.iter().find_map(|input| {
-        let destinations = input.destinations();
+    let refused = all.iter().find_map(|queue| {
+        let destinations = queue.destinations();
         let error = destinations.refusal.lock().clone()?;
         Some((destinations.topics.retries().name.clone(), error))
     });
@@ -651,11 +657,11 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
 
 /// Joins the texts for all partitions that have stopped at a corrupt batch.
 fn about_corruption(
-    readings: &[Arc<Reading>],
+    topic_consumers: &[Arc<TopicConsumer>],
     word: fn(&Topic, i32, &Corruption) -> Option<String>,
 ) -> Option<String> {
     let mut texts = Vec::new();
-    for feed in readings.iter().map(|reading| &reading.feed) {
+    for feed in topic_consumers.iter().map(|consumer| &consumer.feed) {
         let assignment = feed.assignment();
         let partitions = assignment.partitions.iter();
         texts.extend(partitions.filter_map(|(id, each)| word(&feed.topic, *id, each.corruption.as_ref()?)));

@@ -28,7 +28,7 @@ use crate::engine::WaitingRetry;
 use crate::error::{Error, ErrorKind, Result};
 
 pub(super) use assignment::Shares;
-pub(super) use partition::{Corruption, Flow, Ownership, Partition, Polled, Room, Token};
+pub(super) use partition::{Budget, Corruption, Flow, Ownership, Partition, Polled, Token};
 
 /// Lock the `assignment` before any other field.
 pub(super) struct Feed {
@@ -41,14 +41,14 @@ pub(super) struct Feed {
     /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
     pub(super) skips_retries: AtomicBool,
     /// True if a client has reported an error that may be about this topic. The [watcher](super::consumers::watcher) finds out.
-    pub(super) is_suspect: AtomicBool,
+    pub(super) needs_check: AtomicBool,
     /// The partitions whose records Kafka does not deliver, as the watcher has last found them.
-    pub(super) withheld: Mutex<Vec<i32>>,
+    pub(super) stalled_partitions: Mutex<Vec<i32>>,
     assignment: Mutex<Assignment>,
     /// The reason why the topic cannot be read.
     fault: Mutex<Option<Error>>,
     /// The number of faults that have ended, and of new ids. A client remembers both until it asks for the topic again.
-    repairs: AtomicU32,
+    recoveries: AtomicU32,
     identity: Mutex<Identity>,
     is_closed: AtomicBool,
     has_missed_last_commit: AtomicBool,
@@ -64,7 +64,7 @@ struct Identity {
     /// The last offsets that the member has sent for partitions that it no longer has.
     sent_before_loss: ByPartition<i64>,
     /// The same, once a new id has shown that they were for an earlier topic.
-    void_commits: ByPartition<i64>,
+    stale_commits: ByPartition<i64>,
 }
 
 impl Feed {
@@ -80,11 +80,11 @@ impl Feed {
             partition_count,
             skipped_partitions: 0.into(),
             skips_retries: false.into(),
-            is_suspect: false.into(),
-            withheld: Mutex::default(),
+            needs_check: false.into(),
+            stalled_partitions: Mutex::default(),
             assignment: Mutex::default(),
             fault: Mutex::default(),
-            repairs: 0.into(),
+            recoveries: 0.into(),
             identity: Mutex::default(),
             is_closed: false.into(),
             has_missed_last_commit: false.into(),
@@ -112,7 +112,7 @@ impl Feed {
             assignment.partitions.insert(id, partition);
             let mut identity = self.identity.lock();
             identity.sent_before_loss.remove(&id);
-            identity.void_commits.remove(&id);
+            identity.stale_commits.remove(&id);
         }
     }
 
@@ -192,8 +192,13 @@ impl Feed {
     }
 
     /// Puts records in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&self, room: &mut Room, shares: Option<&mut Shares>, tokens: &mut Vec<Token>) -> bool {
-        self.assignment().take(room, shares, tokens, SystemClock.wall())
+    pub(super) fn take(
+        &self,
+        budget: &mut Budget,
+        shares: Option<&mut Shares>,
+        tokens: &mut Vec<Token>,
+    ) -> bool {
+        self.assignment().take(budget, shares, tokens, SystemClock.wall())
     }
 
     pub(super) fn next_due(&self) -> Option<SystemTime> {
@@ -239,8 +244,8 @@ impl Feed {
         self.fault.lock().clone()
     }
 
-    pub(super) fn repairs(&self) -> u32 {
-        self.repairs.load(SeqCst)
+    pub(super) fn recoveries(&self) -> u32 {
+        self.recoveries.load(SeqCst)
     }
 
     /// Notes that the topic cannot be read. If it is missing, its partitions get no further commit.
@@ -272,9 +277,9 @@ impl Feed {
             return;
         }
         let sent = take(&mut identity.sent_before_loss);
-        identity.void_commits.extend(sent);
+        identity.stale_commits.extend(sent);
         self.skipped_partitions.store(0, SeqCst);
-        self.repairs.fetch_add(1, SeqCst);
+        self.recoveries.fetch_add(1, SeqCst);
         for (id, partition) in &mut assignment.partitions {
             let was_revoked = partition.ownership.is_revoked();
             partition.truncate(0);
@@ -286,19 +291,19 @@ impl Feed {
     }
 
     /// Returns true if the commit of one of these partitions may be from this member, and so for an earlier topic.
-    pub(super) fn has_had(&self, partitions: &[i32]) -> bool {
+    pub(super) fn has_owned(&self, partitions: &[i32]) -> bool {
         partitions.iter().any(|id| self.identity.lock().sent_before_loss.contains_key(id))
     }
 
-    pub(super) fn repair(&self) {
+    pub(super) fn recover(&self) {
         if self.fault.lock().take().is_some() {
-            self.repairs.fetch_add(1, SeqCst);
+            self.recoveries.fetch_add(1, SeqCst);
         }
     }
 
     /// Returns true if this member has committed the offset for an earlier topic with the same name.
-    pub(super) fn is_void(&self, partition: i32, commit: &Checkpoint) -> bool {
-        self.identity.lock().void_commits.get(&partition) == Some(&commit.offset())
+    pub(super) fn is_stale_commit(&self, partition: i32, commit: &Checkpoint) -> bool {
+        self.identity.lock().stale_commits.get(&partition) == Some(&commit.offset())
     }
 
     pub(super) fn is_closed(&self) -> bool {

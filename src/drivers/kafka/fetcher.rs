@@ -13,8 +13,8 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::{Clients, Inspector, Plain, list};
-use super::connection::persist;
+use super::clients::{Clients, Inspector, StandaloneConsumer, list};
+use super::connection::retry_request;
 use super::errors::Request;
 use super::feed::{Feed, Flow, Ownership, Polled};
 use super::message::read;
@@ -30,11 +30,11 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const BATCH: usize = 256 << 10;
 
 /// The time between two reviews, and that before a client is replaced after an error.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest time for which a topic that has enough records holds up the other partitions.
-const PATIENCE: Duration = Duration::from_millis(100);
+const BACKPRESSURE_WAIT: Duration = Duration::from_millis(100);
 
 /// The fetchers of a broker.
 #[derive(Default)]
@@ -114,19 +114,20 @@ impl Shared {
 fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     let (cluster, inspector) = (&clients.cluster, Inspector::new(clients, "receive", stop));
     while !stop.is_cancelled() {
-        let fetched =
-            cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer: Arc<Plain>| {
+        let fetched = cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(
+            |consumer: Arc<StandaloneConsumer>| {
                 let session = Session {
                     consumer: &consumer,
                     inspector,
                     shared,
                     topics: HashMap::new(),
-                    review_at: SystemClock.now(),
+                    check_at: SystemClock.now(),
                     is_drained: true,
                 };
                 let diverted = consumer.context().logs.divert(consumer.client(), || session.run(stop));
                 diverted.map_err(|error| Request::read("receive", &shared.main).failed(error))?
-            });
+            },
+        );
         for feed in shared.feeds.lock().iter() {
             feed.assignment().partitions.values_mut().for_each(|partition| partition.flow = Flow::Stopped);
         }
@@ -138,21 +139,21 @@ fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
 }
 
 /// A feed, as one client sees it.
-struct Served {
+struct FetchedTopic {
     feed: Arc<Feed>,
     /// The partitions that the client fetches.
     assigned: Vec<Arc<Ownership>>,
     polled: Vec<Polled>,
     block: Block,
-    repairs: u32,
+    recoveries: u32,
 }
 
 struct Session<'a> {
-    consumer: &'a Plain,
+    consumer: &'a StandaloneConsumer,
     inspector: Inspector<'a>,
     shared: &'a Shared,
-    topics: HashMap<String, Served>,
-    review_at: Instant,
+    topics: HashMap<String, FetchedTopic>,
+    check_at: Instant,
     /// True if the last poll has left the client without records.
     is_drained: bool,
 }
@@ -164,7 +165,7 @@ impl Session<'_> {
             let has_enough = self.wait_for_room();
             self.follow_feeds()?;
             // The client remembers the fault of a topic, and the offsets of one that was deleted.
-            if self.topics.values().any(|served| served.repairs != served.feed.repairs()) {
+            if self.topics.values().any(|served| served.recoveries != served.feed.recoveries()) {
                 return Ok(());
             }
             let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
@@ -174,10 +175,10 @@ impl Session<'_> {
                 return self.stop_at(&batch);
             }
             polled.or_else(|error| self.note(error))?;
-            if self.review_at <= SystemClock.now() {
-                self.pass_markers()?;
-                self.review_connection()?;
-                self.review_at = after(SystemClock.now(), REVIEW_INTERVAL);
+            if self.check_at <= SystemClock.now() {
+                self.skip_transaction_markers()?;
+                self.check_connection()?;
+                self.check_at = after(SystemClock.now(), CHECK_INTERVAL);
             }
         }
         Ok(())
@@ -187,7 +188,7 @@ impl Session<'_> {
     fn wait_for_room(&self) -> bool {
         let mut feeds = self.topics.values().map(|served| &served.feed);
         let Some(full) = feeds.find(|feed| feed.assignment().is_worth_waiting_for()) else { return false };
-        let end = after(SystemClock.now(), PATIENCE);
+        let end = after(SystemClock.now(), BACKPRESSURE_WAIT);
         while !full.assignment().runs_low() {
             let Some(left) = end.checked_duration_since(SystemClock.now()) else {
                 let is_alone = self.topics.values().map(|served| served.assigned.len()).sum::<usize>() == 1;
@@ -209,9 +210,10 @@ impl Session<'_> {
         let new: Vec<_> = new.cloned().collect();
         drop(feeds);
         for feed in new {
-            let (assigned, polled, block, repairs) =
-                (Vec::new(), Vec::new(), Block::default(), feed.repairs());
-            self.topics.insert(feed.topic.name.clone(), Served { feed, assigned, polled, block, repairs });
+            let (assigned, polled, block, recoveries) =
+                (Vec::new(), Vec::new(), Block::default(), feed.recoveries());
+            self.topics
+                .insert(feed.topic.name.clone(), FetchedTopic { feed, assigned, polled, block, recoveries });
         }
         for served in self.topics.values_mut() {
             let followed =
@@ -230,7 +232,7 @@ impl Session<'_> {
         self.is_drained = false;
         // Records of one topic come in runs, so each run needs one search.
         while let Some(first) = next.take() {
-            let Some(Served { feed, polled, block, .. }) = self.topics.get_mut(first.topic()) else {
+            let Some(FetchedTopic { feed, polled, block, .. }) = self.topics.get_mut(first.topic()) else {
                 return Ok(());
             };
             // The other topics have records that are skipped or wait for long, so a few would keep many blocks.
@@ -264,14 +266,17 @@ impl Session<'_> {
             );
         }
         for (topic, rewrite) in context.signals.take_rewrites() {
-            let Some(Served { feed, .. }) = self.topics.get(&topic) else { continue };
+            let Some(FetchedTopic { feed, .. }) = self.topics.get(&topic) else { continue };
             match rewrite {
                 Rewrite::Truncated { partition, end } => feed.truncate(partition, end),
                 // The client can have known the topic for longer than the feed.
-                Rewrite::Recreated => persist(self.inspector.stop, |_| self.inspector.identify(&[feed]))?,
+                Rewrite::Recreated => {
+                    retry_request(self.inspector.stop, |_| self.inspector.identify(&[feed]))?
+                }
             }
         }
-        for Served { feed, polled, .. } in self.topics.values_mut().filter(|served| !served.polled.is_empty())
+        for FetchedTopic { feed, polled, .. } in
+            self.topics.values_mut().filter(|served| !served.polled.is_empty())
         {
             feed.push(polled.drain(..));
         }
@@ -279,7 +284,7 @@ impl Session<'_> {
     }
 
     /// Lets the commit reach the end of a partition whose last offsets belong to transactions.
-    fn pass_markers(&self) -> Result<()> {
+    fn skip_transaction_markers(&self) -> Result<()> {
         let positions = self.consumer.position();
         let positions =
             positions.map_err(|error| Request::read("receive", &self.shared.main).failed(error))?;
@@ -319,7 +324,7 @@ impl Session<'_> {
             (Some(Code::GroupAuthorizationFailed), _) => {}
             // The error does not name its topic.
             (Some(Code::TopicAuthorizationFailed), _) | (_, ErrorKind::NotFound) => {
-                self.topics.values().for_each(|served| served.feed.is_suspect.store(true, SeqCst));
+                self.topics.values().for_each(|served| served.feed.needs_check.store(true, SeqCst));
             }
             // The review reports it if no other broker answers.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
@@ -334,7 +339,7 @@ impl Session<'_> {
     }
 
     /// Reports an outage, and finds out if it is over.
-    fn review_connection(&self) -> Result<()> {
+    fn check_connection(&self) -> Result<()> {
         let context = self.consumer.context();
         context.check_certificates()?;
         if context.probe(self.consumer.client(), "consume", Some(&self.shared.main.name)) {
@@ -347,8 +352,8 @@ impl Session<'_> {
     }
 }
 
-impl Served {
-    fn stop_revoked(&mut self, consumer: &Plain) -> KafkaResult<()> {
+impl FetchedTopic {
+    fn stop_revoked(&mut self, consumer: &StandaloneConsumer) -> KafkaResult<()> {
         let revoked = self.assigned.extract_if(.., |ownership| ownership.is_revoked());
         let revoked: Vec<_> = revoked.map(|ownership| (ownership.partition, Offset::Invalid)).collect();
         if revoked.is_empty() {
@@ -360,7 +365,7 @@ impl Served {
         consumer.resume(&revoked)
     }
 
-    fn follow(&mut self, consumer: &Plain, is_drained: bool) -> KafkaResult<()> {
+    fn follow(&mut self, consumer: &StandaloneConsumer, is_drained: bool) -> KafkaResult<()> {
         let (topic, mut starts) = (&self.feed.topic, Vec::new());
         let mut assignment = self.feed.assignment();
         let (pause, resume) = assignment.update_pauses(is_drained);

@@ -1,6 +1,6 @@
 //! Fuzzes the metadata of commits, the headers of records, and the URL.
 
-use super::checkpoint::{Checkpoint, LONGEST_TEXT};
+use super::checkpoint::{Checkpoint, MAX_METADATA_LEN};
 use super::login::{EXTENSIONS, read_extensions};
 use super::message::{Incoming, Outgoing, read};
 use super::names::{Role, Topic};
@@ -31,7 +31,7 @@ fn check_commit(input: &[u8]) -> Option<()> {
     assert_eq!(checkpoint.offset(), offset);
     assert_eq!(Checkpoint::read(offset, &checkpoint.write(usize::MAX)), checkpoint);
     let (all, is_ignored) = (offset..checkpoint.end(), checkpoint == Checkpoint::at(offset));
-    for limit in [input.len() / 2, LONGEST_TEXT] {
+    for limit in [input.len() / 2, MAX_METADATA_LEN] {
         let cut = checkpoint.write(limit);
         assert!(cut.len() <= limit);
         assert!(Checkpoint::read(offset, &cut).unfinished_in(&all) >= checkpoint.unfinished_in(&all));

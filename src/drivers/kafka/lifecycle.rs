@@ -8,13 +8,13 @@ use uuid::Uuid;
 
 use super::LOG;
 use super::activity::has_topic;
-use super::admin::{Replication, SETTINGS_LIMIT, Settings, Shape};
+use super::admin::{Replication, SETTINGS_TIMEOUT, Settings, TopicSpec};
 use super::checks::unless_missing;
 use super::clients::{Clients, Inspector};
 use super::connection::Change;
 use super::errors::Request;
 use super::names::{Names, Role, Topic, marker_of, topic_of};
-use super::options::REQUEST_LIMIT;
+use super::options::REQUEST_TIMEOUT;
 use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::{is_dead_letter_queue, origin_of};
@@ -61,7 +61,7 @@ impl Lifecycle<'_> {
 
     /// Waits until a broker knows that a topic was created or deleted. The controller confirms it earlier.
     async fn until_exists(&self, topic: &str, role: Role, expected: bool) -> Result<()> {
-        let known = within(&SystemClock, REQUEST_LIMIT, async {
+        let known = within(&SystemClock, REQUEST_TIMEOUT, async {
             while self.exists(topic, role).await? != expected {
                 SystemClock.sleep(TICK / 4).await;
             }
@@ -96,7 +96,7 @@ impl Lifecycle<'_> {
                 None => (Settings::default(), None),
             };
             let replications = Replication::candidates(&defaults, &main, replicas);
-            admin.create(Shape::new(&topic, role), &main, &replications).await?;
+            admin.create(TopicSpec::new(&topic, role), &main, &replications).await?;
             self.until_exists(&topic, role, true).await?;
             self.clients.cluster.note_topic(&topic, Change::Created);
         }
@@ -109,7 +109,7 @@ impl Lifecycle<'_> {
             return Ok(Settings::default());
         };
         let admin = self.clients.admin().await?;
-        Ok(within(&SystemClock, SETTINGS_LIMIT, admin.broker_settings(id)).await.unwrap_or_default())
+        Ok(within(&SystemClock, SETTINGS_TIMEOUT, admin.broker_settings(id)).await.unwrap_or_default())
     }
 
     /// Creates a queue with its [marker](super::clients). The marker comes first, so that no source finds a new topic without it.
@@ -139,7 +139,7 @@ impl Lifecycle<'_> {
         }
         let (admin, none) = (self.clients.admin().await?, Settings::default());
         let replications = Replication::candidates(&self.defaults(marker).await?, &none, None);
-        admin.create(Shape::marker(marker), &none, &replications).await?;
+        admin.create(TopicSpec::marker(marker), &none, &replications).await?;
         self.until_exists(marker, Role::Main, true).await?;
         self.clients.cluster.note_topic(marker, Change::Created);
         Ok(())

@@ -21,7 +21,7 @@ use crate::network::connection::Credentials;
 use crate::network::url::{invalid, wrong_value};
 
 /// The time limit for the runtime. The credentials function has a shorter one.
-const LIMIT: Duration = Duration::from_secs(12);
+const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The assumed lifetime of a token that is no JWT.
 const LIFETIME: Duration = Duration::from_secs(300);
@@ -88,7 +88,7 @@ impl Login {
 
     /// Records that a client gets a token. It may log in with that until it has the next one.
     fn note_use(&self, expires_at: SystemTime, now: SystemTime) {
-        let last_use = now + CLIENT_LIFETIME + LIMIT;
+        let last_use = now + CLIENT_LIFETIME + TIMEOUT;
         if expires_at < last_use {
             let mut overdue = self.overdue.lock();
             let earlier = overdue.take().filter(|earlier| now < earlier.end);
@@ -113,7 +113,7 @@ impl Login {
             return Ok(token.clone());
         }
         // The other clients go on with the last token, so a slow function holds up only this one.
-        *cached = last.clone().map(|token| Token { renew_at: now + LIMIT, ..token });
+        *cached = last.clone().map(|token| Token { renew_at: now + TIMEOUT, ..token });
         drop(cached);
         match (self.new_token(now), last) {
             (Ok(token), _) => Ok(self.token.lock().insert(token).clone()),
@@ -145,7 +145,7 @@ impl Login {
         let ((sender, result), endpoint) = (mpsc::sync_channel(1), Arc::clone(&self.endpoint));
         let _task =
             AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
-        result.recv_timeout(LIMIT).map_err(|_| {
+        result.recv_timeout(TIMEOUT).map_err(|_| {
             let text =
                 "the credentials function panicked or did not return in time; check that function, and that \
                  the Tokio runtime is running and not blocked";

@@ -24,10 +24,10 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
-const JOIN_LIMIT: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time without a reply from the coordinator that counts as an outage. A new one is elected sooner.
-const SILENCE_LIMIT: Duration = Duration::from_secs(15);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The members of a broker.
 #[derive(Default)]
@@ -61,12 +61,12 @@ impl Members {
         let mut siblings = Vec::from_iter(all.iter().filter_map(Weak::upgrade));
         siblings.retain(|member| is_shared && member.could_serve(topic));
         if let Some(member) = choose(&siblings, feed, options.max_members) {
-            let mut roster = member.shared.roster.lock();
+            let mut attached_feeds = member.shared.attached_feeds.lock();
             // Its last source can have closed meanwhile.
-            if roster.attached > 0 {
-                roster.feeds.push(Arc::clone(feed));
-                roster.changed_at = now;
-                roster.attached += 1;
+            if attached_feeds.attached > 0 {
+                attached_feeds.feeds.push(Arc::clone(feed));
+                attached_feeds.changed_at = now;
+                attached_feeds.attached += 1;
                 return Ok(Arc::clone(member));
             }
         }
@@ -74,12 +74,16 @@ impl Members {
             siblings.iter().any(|member| matches!(*member.shared.status.borrow(), Status::Joined));
         let shared = Arc::new(Shared {
             first: topic.clone(),
-            roster: Mutex::new(Roster { feeds: vec![Arc::clone(feed)], changed_at: now, attached: 1 }),
+            attached_feeds: Mutex::new(AttachedFeeds {
+                feeds: vec![Arc::clone(feed)],
+                changed_at: now,
+                attached: 1,
+            }),
             status: watch::Sender::new(Status::Joining),
-            commits: Requests::default(),
+            commits: CommitRequests::default(),
             opening: Arc::clone(&self.opening),
             revoking_since: Mutex::default(),
-            resigns: false.into(),
+            must_leave: false.into(),
             session_timeout: self
                 .session_timeouts
                 .lock()
@@ -115,7 +119,7 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
         "the topic shares a group member with other topics, so its partitions may be spread unevenly across \
          processes; for an even spread, raise `max_members` in the URL"
     );
-    members.iter().min_by_key(|member| member.shared.roster.lock().attached)
+    members.iter().min_by_key(|member| member.shared.attached_feeds.lock().attached)
 }
 
 /// Counts a source as about to join, until this is dropped.
@@ -137,10 +141,10 @@ pub(super) struct Member {
 
 impl Member {
     fn could_serve(&self, topic: &Topic) -> bool {
-        let roster = self.shared.roster.lock();
+        let attached_feeds = self.shared.attached_feeds.lock();
         self.shared.first.group == topic.group
-            && roster.attached > 0
-            && roster.feeds.iter().all(|feed| feed.topic.name != topic.name)
+            && attached_feeds.attached > 0
+            && attached_feeds.feeds.iter().all(|feed| feed.topic.name != topic.name)
             && self.health().is_ok()
     }
 
@@ -160,7 +164,7 @@ impl Member {
             Status::Failing(error) => !error.is_transient(),
         };
         let mut changes = self.shared.status.subscribe();
-        if within(&SystemClock, JOIN_LIMIT, changes.wait_for(is_decided)).await.is_none() {
+        if within(&SystemClock, JOIN_TIMEOUT, changes.wait_for(is_decided)).await.is_none() {
             let group = &self.shared.first.group;
             tracing::warn!(
                 target: LOG, group,
@@ -196,9 +200,10 @@ impl Member {
 
     /// Notes that one of its feeds is closed. Returns true if it was the last one.
     pub(super) fn detach(&self) -> bool {
-        let mut roster = self.shared.roster.lock();
-        (roster.changed_at, roster.attached) = (SystemClock.now(), roster.attached.saturating_sub(1));
-        roster.attached == 0
+        let mut attached_feeds = self.shared.attached_feeds.lock();
+        (attached_feeds.changed_at, attached_feeds.attached) =
+            (SystemClock.now(), attached_feeds.attached.saturating_sub(1));
+        attached_feeds.attached == 0
     }
 
     /// Commits, and leaves the group.
@@ -207,8 +212,8 @@ impl Member {
     }
 
     /// Leaves the group even as a static member, because no restart follows.
-    pub(super) fn resign(&self) {
-        self.shared.resigns.store(true, SeqCst);
+    pub(super) fn force_leave(&self) {
+        self.shared.must_leave.store(true, SeqCst);
     }
 }
 
@@ -216,21 +221,21 @@ impl Member {
 struct Shared {
     /// The first topic, which decides about the group and the settings.
     first: Topic,
-    roster: Mutex<Roster>,
+    attached_feeds: Mutex<AttachedFeeds>,
     status: watch::Sender<Status>,
-    commits: Requests,
+    commits: CommitRequests,
     /// The counter in [`Members`] of the sources that are about to join.
     opening: Arc<AtomicUsize>,
     /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
     revoking_since: Mutex<Option<Instant>>,
-    resigns: AtomicBool,
+    must_leave: AtomicBool,
     session_timeout: Duration,
     /// True while the group may have given the partitions to other members.
     is_expired: AtomicBool,
 }
 
 /// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
-struct Roster {
+struct AttachedFeeds {
     feeds: Vec<Arc<Feed>>,
     changed_at: Instant,
     /// The number of feeds that are not [detached](Member::detach). At 0, the member takes no new one.
@@ -247,7 +252,7 @@ enum Status {
 
 impl Shared {
     fn feeds(&self) -> Vec<Arc<Feed>> {
-        self.roster.lock().feeds.clone()
+        self.attached_feeds.lock().feeds.clone()
     }
 
     fn failure(&self) -> Option<Error> {
@@ -268,7 +273,7 @@ impl Shared {
     /// Returns an error if the session is held up by a commit that gets no reply.
     fn stalled_revocation(&self) -> Option<Error> {
         let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
-        (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
+        (waited.min(self.commits.age()) >= SILENCE_TIMEOUT).then(|| self.lost_coordinator())
     }
 
     fn fail(&self, error: Error) {
@@ -277,8 +282,8 @@ impl Shared {
     }
 
     /// Lets the watcher find the topic of an error that names none.
-    fn suspect_all(&self) {
-        self.feeds().iter().for_each(|feed| feed.is_suspect.store(true, SeqCst));
+    fn request_checks(&self) {
+        self.feeds().iter().for_each(|feed| feed.needs_check.store(true, SeqCst));
     }
 }
 
@@ -286,7 +291,7 @@ type Waiter = oneshot::Sender<Result<()>>;
 
 /// The callers that wait for the next commit.
 #[derive(Default)]
-struct Requests {
+struct CommitRequests {
     waiters: Mutex<Vec<Waiter>>,
     changed: Condvar,
     /// The start of the first commit that has not succeeded yet.
@@ -295,7 +300,7 @@ struct Requests {
     failure: Mutex<Option<Error>>,
 }
 
-impl Requests {
+impl CommitRequests {
     /// Starts a commit now, and returns its result.
     fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
         let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());

@@ -40,7 +40,7 @@ unsafe extern "C" {
 
 /// The end of the wait for a reply. The request goes on after it.
 #[derive(Clone, Copy)]
-pub(super) struct Patience<'a> {
+pub(super) struct Deadline<'a> {
     pub(super) end: Instant,
     pub(super) stop: &'a CancellationToken,
 }
@@ -73,7 +73,7 @@ impl<T> Drop for Owned<T> {
 /// The results must not outlive the client.
 unsafe fn prepare<C: ClientContext>(
     client: &Client<C>,
-    limit_in_ms: i32,
+    timeout_ms: i32,
 ) -> KafkaResult<(Queue, Owned<rd::rd_kafka_AdminOptions_t>)> {
     let (client, mut text) = (client.native_ptr(), [0; 256]);
     // SAFETY: The client is alive, and the buffer has the stated length.
@@ -83,7 +83,7 @@ unsafe fn prepare<C: ClientContext>(
         let options = Owned::new(options, rd::rd_kafka_AdminOptions_destroy)?;
         check(rd::rd_kafka_AdminOptions_set_request_timeout(
             options.0,
-            limit_in_ms,
+            timeout_ms,
             text.as_mut_ptr(),
             text.len(),
         ) as c_int)?;
@@ -96,7 +96,7 @@ unsafe fn prepare<C: ClientContext>(
 /// # Safety
 ///
 /// The result must not outlive the client.
-unsafe fn wait(queue: &Queue, patience: Option<Patience<'_>>) -> KafkaResult<Owned<rd::rd_kafka_event_t>> {
+unsafe fn wait(queue: &Queue, deadline: Option<Deadline<'_>>) -> KafkaResult<Owned<rd::rd_kafka_event_t>> {
     loop {
         // SAFETY: The queue is alive, and the event belongs to the caller.
         let polled = unsafe {
@@ -105,7 +105,7 @@ unsafe fn wait(queue: &Queue, patience: Option<Patience<'_>>) -> KafkaResult<Own
         if polled.is_ok() {
             return polled;
         }
-        if patience.is_some_and(|Patience { end, stop }| end <= SystemClock.now() || stop.is_cancelled()) {
+        if deadline.is_some_and(|Deadline { end, stop }| end <= SystemClock.now() || stop.is_cancelled()) {
             return Err(failed(Code::OperationTimedOut));
         }
     }

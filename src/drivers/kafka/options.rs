@@ -20,13 +20,13 @@ pub(super) const PORT: u16 = 9092;
 pub(super) const STRATEGY: &str = "partition.assignment.strategy";
 
 /// The default time limit for requests. It outlasts the election of a new leader, which takes about 13 s.
-pub(super) const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default time for which a rebalance waits for handlers.
-const REVOKE_LIMIT: Duration = Duration::from_secs(30);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default of `max.poll.interval.ms`: the time for which a group waits for a member in a rebalance.
-const REBALANCE_LIMIT: Duration = Duration::from_secs(300);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The part of that time in which a member notices the rebalance and commits, unless that is more than half.
 const REBALANCE_MARGIN: Duration = Duration::from_secs(5);
@@ -44,18 +44,18 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time after which a client gives up a silent broker, and asks for the new leaders. The cluster needs 9 s to elect them.
-const SILENCE_LIMIT: Duration = Duration::from_secs(12);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The first request timeout of a member with the classic protocol.
 ///
 /// A commit and a leave share their connection with a join, which can wait 45 s for a crashed member. After this time and
 /// up to a second more, the client sends them on a new connection. That must fit into the time for closing a source.
-const COMMIT_LIMIT: Duration = Duration::from_millis(3_500);
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// The default session timeout of both protocols.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
-const SOCKET_LIMIT: &str = "socket.timeout.ms";
+const SOCKET_TIMEOUT_MS: &str = "socket.timeout.ms";
 const MAX_POLL: &str = "max.poll.interval.ms";
 const REFRESH: &str = "topic.metadata.refresh.interval.ms";
 
@@ -135,8 +135,8 @@ pub(super) struct Options {
     /// True if `latest` applies to each partition without a commit, and not only to a group without any.
     pub(super) is_latest_per_partition: bool,
     pub(super) sasl: Sasl,
-    pub(super) publish_limit: Duration,
-    pub(super) revoke_limit: Duration,
+    pub(super) publish_timeout: Duration,
+    pub(super) revoke_timeout: Duration,
     pub(super) commit_interval: Duration,
     pub(super) max_members: usize,
     client: ClientConfig,
@@ -163,7 +163,7 @@ impl Options {
         let group = names.group.iter().try_for_each(|group| check_name("read settings", group));
         group.map_err(|error| error.with_context("parameter", "group"))?;
         names.retry_topic.as_deref().map(check_topic).transpose()?;
-        let revoke_limit = url.take_as("revoke_timeout_ms", "a number of milliseconds")?;
+        let revoke_timeout = url.take_as("revoke_timeout_ms", "a number of milliseconds")?;
         let start = match url.take("auto.offset.reset").map(|start| start.to_ascii_lowercase()).as_deref() {
             None | Some("earliest" | "smallest" | "beginning") => Start::Earliest,
             Some("latest" | "largest" | "end") => Start::Latest,
@@ -197,8 +197,8 @@ impl Options {
             start,
             is_latest_per_partition,
             sasl,
-            publish_limit: endpoint.publish_timeout.unwrap_or(REQUEST_LIMIT),
-            revoke_limit: fit_revoke_limit(revoke_limit.map(Duration::from_millis), &mut client)?,
+            publish_timeout: endpoint.publish_timeout.unwrap_or(REQUEST_TIMEOUT),
+            revoke_timeout: fit_revoke_timeout(revoke_timeout.map(Duration::from_millis), &mut client)?,
             commit_interval,
             max_members,
             client,
@@ -214,10 +214,10 @@ impl Options {
         let mut config = self.client.clone();
         add_defaults(&mut config, PRODUCER);
         // A higher limit for publishing can be meant for large records on a slow link.
-        let silence = (SILENCE_LIMIT
-            * self.publish_limit.div_duration_f32(REQUEST_LIMIT).clamp(1.0, 25.0) as u32)
+        let silence = (SILENCE_TIMEOUT
+            * self.publish_timeout.div_duration_f32(REQUEST_TIMEOUT).clamp(1.0, 25.0) as u32)
             .as_millis();
-        add_defaults(&mut config, [(SOCKET_LIMIT, &silence.to_string())]);
+        add_defaults(&mut config, [(SOCKET_TIMEOUT_MS, &silence.to_string())]);
         config
     }
 
@@ -235,8 +235,8 @@ impl Options {
     /// Returns the settings of the producer whose records a broker refuses after it has checked their permission.
     pub(super) fn prober(&self) -> ClientConfig {
         let mut config = self.copier();
-        add_defaults(&mut config, [(SOCKET_LIMIT, &SILENCE_LIMIT.as_millis().to_string())]);
-        config.set("message.timeout.ms", REQUEST_LIMIT.as_millis().to_string());
+        add_defaults(&mut config, [(SOCKET_TIMEOUT_MS, &SILENCE_TIMEOUT.as_millis().to_string())]);
+        config.set("message.timeout.ms", REQUEST_TIMEOUT.as_millis().to_string());
         config.set("acks", "2").set("enable.idempotence", "false").remove("enable.gapless.guarantee");
         config
     }
@@ -283,7 +283,7 @@ impl Options {
         // This applies only after retention has passed an offset. Then `latest` would skip more records.
         config.set("auto.offset.reset", "earliest").remove("message.max.bytes").remove("group.instance.id");
         add_defaults(&mut config, CONSUMER);
-        add_defaults(&mut config, [(SOCKET_LIMIT, &SILENCE_LIMIT.as_millis().to_string())]);
+        add_defaults(&mut config, [(SOCKET_TIMEOUT_MS, &SILENCE_TIMEOUT.as_millis().to_string())]);
         config
     }
 
@@ -327,13 +327,13 @@ impl Options {
 
     /// Returns the request timeout with which a member starts.
     pub(super) fn first_request_timeout(&self) -> Duration {
-        let default = if self.has_classic_protocol() { COMMIT_LIMIT } else { SILENCE_LIMIT };
-        millis(&self.client, SOCKET_LIMIT).unwrap_or(default)
+        let default = if self.has_classic_protocol() { COMMIT_TIMEOUT } else { SILENCE_TIMEOUT };
+        millis(&self.client, SOCKET_TIMEOUT_MS).unwrap_or(default)
     }
 
     /// Returns the request timeout of a member whose coordinator has turned out to be slow.
     pub(super) fn longest_request_timeout(&self) -> Duration {
-        millis(&self.client, SOCKET_LIMIT).unwrap_or(SILENCE_LIMIT)
+        millis(&self.client, SOCKET_TIMEOUT_MS).unwrap_or(SILENCE_TIMEOUT)
     }
 
     /// Returns the settings of a member of a group. It proposes `strategy`, unless the user has chosen one.
@@ -343,7 +343,7 @@ impl Options {
             // Each topic has its own static member, whose id does not depend on the other sources of the process.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
-        config.set("group.id", &topic.group).set(SOCKET_LIMIT, request_timeout.as_millis().to_string());
+        config.set("group.id", &topic.group).set(SOCKET_TIMEOUT_MS, request_timeout.as_millis().to_string());
         let contexts =
             if self.has_classic_protocol() { signals::MEMBER_CONTEXTS } else { signals::NEW_MEMBER_CONTEXTS };
         config.set("debug", self.debug(contexts));
@@ -368,13 +368,13 @@ fn millis(config: &ClientConfig, name: &str) -> Option<Duration> {
 }
 
 /// Returns a time for handlers that ends before the group gives their partitions to another member.
-fn fit_revoke_limit(chosen: Option<Duration>, config: &mut ClientConfig) -> Result<Duration> {
-    let wanted = chosen.unwrap_or(REVOKE_LIMIT);
+fn fit_revoke_timeout(chosen: Option<Duration>, config: &mut ClientConfig) -> Result<Duration> {
+    let wanted = chosen.unwrap_or(REVOKE_TIMEOUT);
     let needed = wanted.saturating_add(REBALANCE_MARGIN);
-    if needed > REBALANCE_LIMIT {
+    if needed > REBALANCE_TIMEOUT {
         add_defaults(config, [(MAX_POLL, &needed.as_millis().min(86_400_000).to_string())]);
     }
-    let all = millis(config, MAX_POLL).unwrap_or(REBALANCE_LIMIT);
+    let all = millis(config, MAX_POLL).unwrap_or(REBALANCE_TIMEOUT);
     let limit = wanted.min(all - REBALANCE_MARGIN.min(all / 2));
     if chosen.is_some_and(|chosen| limit < chosen) {
         return Err(invalid(format!(
@@ -501,7 +501,7 @@ fn the_wait_for_handlers_ends_before_that_of_the_group() {
         if let Some(max_poll) = max_poll {
             config.set(MAX_POLL, max_poll);
         }
-        let limit = fit_revoke_limit(chosen.map(Duration::from_secs), &mut config).ok()?;
+        let limit = fit_revoke_timeout(chosen.map(Duration::from_secs), &mut config).ok()?;
         Some((limit.as_secs(), millis(&config, MAX_POLL).map(|all| all.as_secs())))
     };
     assert_eq!(fit(None, None), Some((30, None)));
@@ -517,9 +517,9 @@ fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
     let options = Options::take(&mut Endpoint::new(Settings::new("kafka://host")).unwrap()).unwrap();
-    assert_row(&["Kafka", &time(options.publish_limit), "none"]);
+    assert_row(&["Kafka", &time(options.publish_timeout), "none"]);
     assert_row(&["Kafka", "`session.timeout.ms`", &time(SESSION_TIMEOUT)]);
-    assert_row(&["Kafka", "`revoke_timeout_ms`", &time(options.revoke_limit)]);
+    assert_row(&["Kafka", "`revoke_timeout_ms`", &time(options.revoke_timeout)]);
     assert_row(&["Kafka", "`commit_interval_ms`", &time(options.commit_interval)]);
     assert_row(&["Kafka", "`max_members`", &options.max_members.to_string()]);
     assert_row(&["Kafka", &format!("`{REFRESH}`"), &time(REFRESH_INTERVAL)]);

@@ -50,7 +50,9 @@ impl Patterns {
         let names = &clients.cluster.options.names;
         let topics = clients.publisher.list_topics().await?;
         self.has_copies.lock().retain(|topic, _| topics.contains(topic));
-        for topic in namesakes(pattern, &topics).into_iter().filter(|topic| self.is_first_mention(topic)) {
+        for topic in
+            colliding_topics(pattern, &topics).into_iter().filter(|topic| self.is_first_mention(topic))
+        {
             tracing::warn!(
                 target: LOG, topic,
                 "skipping a topic that matches the pattern, because its name ends with `.dlq`, like a dead-letter \
@@ -118,9 +120,9 @@ impl Patterns {
 }
 
 /// Returns the topics that a pattern leaves out only because of the end of their names, and that are not ours.
-fn namesakes<'a>(pattern: &Regex, topics: &'a BTreeSet<String>) -> Vec<&'a str> {
-    let is_namesake = |topic: &&str| {
+fn colliding_topics<'a>(pattern: &Regex, topics: &'a BTreeSet<String>) -> Vec<&'a str> {
+    let collides = |topic: &&str| {
         pattern.is_match(topic) && origin_of(topic).is_some_and(|origin| !is_topic_and_group(origin, topics))
     };
-    topics.iter().map(String::as_str).filter(is_namesake).collect()
+    topics.iter().map(String::as_str).filter(collides).collect()
 }

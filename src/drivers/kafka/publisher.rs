@@ -18,13 +18,13 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Cluster, Context, partitions, persist};
+use super::connection::{Cluster, Context, partitions, retry_request};
 use super::errors::{Request, of_start};
 use super::message::Outgoing;
 use super::names::Role;
 use super::native::skip_linger;
 use super::options::DEFAULT_LINGER_MS;
-use super::threads::{TICK, Thread, end_here};
+use super::threads::{TICK, Thread, drop_here};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
@@ -55,7 +55,7 @@ impl ProducerContext for Context<()> {
 pub(super) struct Producer {
     connection: Reconnecting<Connection>,
     window: Window,
-    limit: Duration,
+    timeout: Duration,
     /// The `message.max.bytes` of the client. The limit of a topic applies after compression, so the broker checks that.
     max_bytes: usize,
     /// False if the user has chosen another `linger.ms`, which then applies to each record.
@@ -69,11 +69,11 @@ struct Connection {
     client: Weak<Client>,
     context: Arc<Context<()>>,
     thread: Thread,
-    topics: Mutex<FxHashMap<String, Arc<Destination>>>,
+    topics: Mutex<FxHashMap<String, Arc<TopicState>>>,
 }
 
 /// The state of a topic. Its queues are fair, so records keep their order.
-struct Destination {
+struct TopicState {
     /// Held by the record that looks for the topic. Has the last failure, and the start of its request.
     search: tokio::sync::Mutex<Option<(Error, Instant)>>,
     /// The number of partitions, once the topic was found.
@@ -82,7 +82,7 @@ struct Destination {
     in_flight: Semaphore,
 }
 
-impl Destination {
+impl TopicState {
     /// Returns `None` while earlier records wait for a search, because the next one must not overtake them.
     fn known_partitions(&self) -> Option<i32> {
         let _turn = self.search.try_lock().ok()?;
@@ -90,7 +90,7 @@ impl Destination {
     }
 }
 
-impl Default for Destination {
+impl Default for TopicState {
     fn default() -> Self {
         Self { search: None.into(), partitions: None.into(), in_flight: Semaphore::new(WINDOW as usize) }
     }
@@ -107,10 +107,10 @@ impl Producer {
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         purpose: &'static str,
-        limit: Duration,
+        timeout: Duration,
         mut config: ClientConfig,
     ) -> Self {
-        config.set("message.timeout.ms", limit.as_millis().clamp(2, i32::MAX as u128).to_string());
+        config.set("message.timeout.ms", timeout.as_millis().clamp(2, i32::MAX as u128).to_string());
         // The client refuses an invalid value when it connects.
         let max_bytes =
             config.get("message.max.bytes").and_then(|text| text.parse().ok()).unwrap_or(usize::MAX);
@@ -121,7 +121,7 @@ impl Producer {
         Self {
             connection: Reconnecting::new(&cluster.dialer, connect),
             window,
-            limit,
+            timeout,
             max_bytes,
             may_skip_linger,
             was_alone: AtomicBool::new(true),
@@ -152,14 +152,14 @@ impl Producer {
         let is_urgent = self.comes_alone() && self.may_skip_linger;
         let prepare = || async {
             let connection = self.connection.get().await?;
-            let (destination, partitions) = connection.find(topic, role).await?;
-            Ok((connection, destination, partitions))
+            let (topic_state, partitions) = connection.find(topic, role).await?;
+            Ok((connection, topic_state, partitions))
         };
-        let send = |(connection, destination, partitions): (Arc<Connection>, Arc<Destination>, _), place| async move {
+        let send = |(connection, topic_state, partitions): (Arc<Connection>, Arc<TopicState>, _), place| async move {
             let partition = choose(partitions);
             let mut sent = Ok(());
             for records in IN_FLIGHT {
-                let _share = destination.in_flight.acquire_many(WINDOW / records).await;
+                let _share = topic_state.in_flight.acquire_many(WINDOW / records).await;
                 sent = connection.send(request, partition, record, &place, is_urgent).await;
                 if !sent.as_ref().is_err_and(Error::refuses_message) {
                     break;
@@ -171,7 +171,7 @@ impl Producer {
         let is_connected = &|| self.connection.current().is_some();
         let route = Route { line: topic, is_connected, on_outage: OnOutage::Wait };
         // tokio would make the records of a burst yield before they are in a queue, and wake them in another order.
-        let sent = unconstrained(self.window.publish(self.limit, weight, route, prepare, send)).await;
+        let sent = unconstrained(self.window.publish(self.timeout, weight, route, prepare, send)).await;
         sent.map_err(|error| self.with_outage(error)).inspect_err(|error| {
             // The client remembers these errors until it is asked for the topic again.
             if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) && !error.refuses_message() {
@@ -207,9 +207,10 @@ impl Producer {
         let (client, request) =
             (connection.client()?, Request::new("list queues", "Describe", "*", Role::Main));
         let listed = connection.context.cluster.threads.call(move |stop| {
-            let ask =
-                |limit| client.client().fetch_metadata(None, limit).map_err(|error| request.failed(error));
-            Ok(persist(stop, ask)?.topics().iter().map(|topic| topic.name().to_owned()).collect())
+            let ask = |timeout| {
+                client.client().fetch_metadata(None, timeout).map_err(|error| request.failed(error))
+            };
+            Ok(retry_request(stop, ask)?.topics().iter().map(|topic| topic.name().to_owned()).collect())
         });
         listed.await
     }
@@ -220,17 +221,17 @@ impl Producer {
         let (client, topic) = (connection.client()?, topic.to_owned());
         let found = connection.context.cluster.threads.call(move |stop| {
             let request = Request::new("find broker", "Describe", &topic, Role::Main);
-            let ask = |limit| {
-                client.client().fetch_metadata(Some(&topic), limit).map_err(|error| request.failed(error))
+            let ask = |timeout| {
+                client.client().fetch_metadata(Some(&topic), timeout).map_err(|error| request.failed(error))
             };
-            Ok(persist(stop, ask)?.brokers().first().map(|broker| broker.id()))
+            Ok(retry_request(stop, ask)?.brokers().first().map(|broker| broker.id()))
         });
         found.await
     }
 
     pub(super) fn forget(&self, topic: &str) {
         if let Some(connection) = self.connection.current() {
-            *connection.destination(topic).partitions.lock() = None;
+            *connection.topic_state(topic).partitions.lock() = None;
         }
     }
 
@@ -247,7 +248,7 @@ impl Connection {
                 Ok(client) => {
                     reply.send(Ok((Arc::downgrade(&client), Arc::clone(client.context()))));
                     serve(&client, purpose, stop);
-                    end_here(client);
+                    drop_here(client);
                 }
                 Err(error) => reply.send(Err(error)),
             });
@@ -263,7 +264,7 @@ impl Connection {
         })
     }
 
-    fn destination(&self, topic: &str) -> Arc<Destination> {
+    fn topic_state(&self, topic: &str) -> Arc<TopicState> {
         let mut topics = self.topics.lock();
         match topics.get(topic) {
             Some(known) => Arc::clone(known),
@@ -272,22 +273,22 @@ impl Connection {
     }
 
     /// Looks for a topic before its first record, because librdkafka would wait for a missing one to appear.
-    async fn find(&self, topic: &str, role: Role) -> Result<(Arc<Destination>, i32)> {
-        let destination = self.destination(topic);
-        let partitions = match destination.known_partitions().filter(|_| self.context.is_connected()) {
+    async fn find(&self, topic: &str, role: Role) -> Result<(Arc<TopicState>, i32)> {
+        let topic_state = self.topic_state(topic);
+        let partitions = match topic_state.known_partitions().filter(|_| self.context.is_connected()) {
             Some(partitions) => partitions,
-            None => Box::pin(self.search(&destination, topic, role)).await?,
+            None => Box::pin(self.search(&topic_state, topic, role)).await?,
         };
-        Ok((destination, partitions))
+        Ok((topic_state, partitions))
     }
 
     /// Waits behind the earlier records of a topic, and until the end of an outage. Returns the number of partitions.
-    async fn search(&self, destination: &Destination, topic: &str, role: Role) -> Result<i32> {
+    async fn search(&self, topic_state: &TopicState, topic: &str, role: Role) -> Result<i32> {
         let waits_since = SystemClock.now();
-        let mut failure = destination.search.lock().await;
+        let mut failure = topic_state.search.lock().await;
         self.thread.stopping().run_until_cancelled(self.context.until_connected()).await;
         self.client()?;
-        let known = *destination.partitions.lock();
+        let known = *topic_state.partitions.lock();
         let partitions = match (known, &*failure) {
             (Some(partitions), _) => partitions,
             // One request serves all records that waited before it.
@@ -295,7 +296,7 @@ impl Connection {
             (None, _) => {
                 let (asked_at, found) = (SystemClock.now(), self.look_up(topic, role, "Write").await);
                 *failure = found.clone().err().map(|error| (error, asked_at));
-                *destination.partitions.lock().insert(found?)
+                *topic_state.partitions.lock().insert(found?)
             }
         };
         Ok(partitions)
@@ -305,7 +306,7 @@ impl Connection {
         let (client, topic) = (self.client()?, topic.to_owned());
         let found = self.context.cluster.threads.call(move |stop| {
             let request = Request::new("find topic", permission, &topic, role);
-            persist(stop, |limit| partitions(client.client(), request, limit))
+            retry_request(stop, |timeout| partitions(client.client(), request, timeout))
         });
         found.await
     }
@@ -370,7 +371,7 @@ fn connect(
 ) -> Result<Arc<Client>> {
     let client: Arc<Client> = cluster.client(config, ())?;
     // Any other outage than a quota ends this attempt, and the caller decides about the next one.
-    let outage = persist(stop, |_| {
+    let outage = retry_request(stop, |_| {
         catch_up(&client);
         match client.context().outage() {
             Some(outage) if !client.context().waits_for_quota(&outage) => Ok(Some(outage)),

@@ -113,7 +113,7 @@ impl Drop for Thread {
 }
 
 /// Ends a client on this thread, after the calls that still use it. Each of them has a time limit.
-pub(super) fn end_here<C>(mut client: Arc<C>) {
+pub(super) fn drop_here<C>(mut client: Arc<C>) {
     while let Err(shared) = Arc::try_unwrap(client) {
         client = shared;
         std::thread::park_timeout(TICK);

@@ -15,7 +15,7 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
 
 /// The time for which the settings of a topic are reused.
-const VALID: Duration = Duration::from_secs(600);
+const CACHE_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(super) struct Timestamps {
@@ -47,7 +47,7 @@ impl Timestamps {
                         Duration::ZERO
                     }
                 };
-                self.limits.lock().insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
+                self.limits.lock().insert(topic.to_owned(), (limit, after(SystemClock.now(), CACHE_TTL)));
                 limit
             }
         };

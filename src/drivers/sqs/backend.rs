@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::browse::{self, SHORTEST_LEASE};
-use super::checks::check_looking;
+use super::checks::check_browsing;
 use super::connection::{Connection, Effect};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
-use super::errors::{is_absent, is_denial, is_out_of_reach};
+use super::errors::{is_absent, is_denial, is_inaccessible};
 use super::names::Name;
 use super::publisher::{Features, Publisher};
 use super::queue::{self, CREATE, Policy, Queue, Settings, purge};
@@ -39,10 +39,10 @@ impl SqsBackend {
         connection: Connection,
         features: Features,
         lease: Duration,
-        publish_limit: Duration,
+        publish_timeout: Duration,
     ) -> Self {
         let connection = Arc::new(connection);
-        let publisher = Arc::new(Publisher::new(&connection, features, publish_limit));
+        let publisher = Arc::new(Publisher::new(&connection, features, publish_timeout));
         Self { connection, publisher, lease, polls_long: !features.only_short_polls }
     }
 
@@ -50,7 +50,7 @@ impl SqsBackend {
     async fn has_redrive_policy(&self, queue: &str) -> Result<bool> {
         let read = || async { Queue::find(&self.connection, CREATE, queue).await?.policy().await };
         match self.connection.at_startup(read).await {
-            Err(error) if !is_out_of_reach(&error) => Err(error),
+            Err(error) if !is_inaccessible(&error) => Err(error),
             policy => Ok(matches!(policy, Ok(Policy::Moves { .. }))),
         }
     }
@@ -187,7 +187,7 @@ impl Backend for SqsBackend {
         Box::pin(async move {
             let queue = Queue::find(&self.connection, "browse", queue).await?;
             let settings = queue.settings().await?;
-            check_looking(&queue, &settings.policy)?;
+            check_browsing(&queue, &settings.policy)?;
             let expected = (settings.policy != Policy::Unknown).then_some(settings.ready);
             let lease = self.lease.max(SHORTEST_LEASE);
             let deliveries = Deliveries::new(queue, settings, &self.publisher, lease, options).for_scan();
@@ -237,7 +237,7 @@ impl Tools for SqsBackend {
             .await
             {
                 // Dead letters outlive their queue.
-                Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
+                Err(error) if is_inaccessible(&error) => match options.dead_letters_of(queue) {
                     target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
                     target => Ok(target),
                 },

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::connection::{BATCH, Connection, Effect, LIMIT};
+use super::connection::{BATCH, CALL_TIMEOUT, Connection, Effect};
 use super::deliveries::{Deliveries, SHORT_WAIT, Token};
-use super::fifo_dead_letters::gather;
+use super::fifo_dead_letters::receive_sorted;
 use super::names::Name;
 use crate::broker::ListedQueue;
 use crate::broker::backend::Visitor;
@@ -68,7 +68,7 @@ async fn receive_all(
             renewed_at = SystemClock.now();
         }
         let Round { messages, result, are_all_busy } = if deliveries.queue.name().is_fifo() {
-            let (messages, result) = gather(deliveries, visitor.left()).await;
+            let (messages, result) = receive_sorted(deliveries, visitor.left()).await;
             Round { messages, result, are_all_busy: false }
         } else {
             receive_round(deliveries, visitor.wanted().min(width * BATCH)).await
@@ -107,7 +107,7 @@ async fn receive_round(deliveries: &Deliveries, wanted: usize) -> Round {
 }
 
 async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
-    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, SHORT_WAIT))).await;
+    let received = within(&SystemClock, CALL_TIMEOUT, Box::pin(deliveries.receive(max, SHORT_WAIT))).await;
     received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "browse")))
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use aws_sdk_sqs::types::Message as SqsMessage;
 use parking_lot::Mutex;
 
-use super::errors::is_brief;
+use super::errors::is_retryable;
 use super::message::{receives, sent_at};
 use super::names::Name;
 use super::queue::{Policy, Queue, Settings};
@@ -23,23 +23,23 @@ const NEAR_QUOTA: u64 = 114_000;
 
 /// The results of the last look.
 #[derive(Clone, Default)]
-pub(super) struct Known {
+pub(super) struct Snapshot {
     pub(super) settings: Settings,
     pub(super) targets: Targets,
     /// True if the permission to read the settings is missing. `settings` then has the last ones that were read.
-    is_blind: bool,
+    lacks_permission: bool,
 }
 
 /// The checks of one source. Requests cost money, so a look usually has only one, and uses what the source has seen.
 pub(super) struct Checks {
     options: SourceOptions,
-    known: Mutex<Arc<Known>>,
+    snapshot: Mutex<Arc<Snapshot>>,
     /// True if the result of a dead letter has contradicted the last look.
-    doubts_targets: AtomicBool,
+    has_stale_targets: AtomicBool,
     /// True if the last dead letter has gone to the second target.
     uses_second_target: AtomicBool,
     /// True if the last receive has found nothing.
-    is_starved: AtomicBool,
+    was_empty: AtomicBool,
     /// The age in seconds of the oldest new message since the last look.
     oldest: AtomicU64,
 }
@@ -48,20 +48,20 @@ impl Checks {
     pub(super) fn new(options: &SourceOptions, settings: Settings) -> Self {
         Self {
             options: options.clone(),
-            known: Mutex::new(Arc::new(Known { settings, ..Known::default() })),
-            doubts_targets: AtomicBool::new(false),
+            snapshot: Mutex::new(Arc::new(Snapshot { settings, ..Snapshot::default() })),
+            has_stale_targets: AtomicBool::new(false),
             uses_second_target: AtomicBool::new(false),
-            is_starved: AtomicBool::new(false),
+            was_empty: AtomicBool::new(false),
             oldest: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn known(&self) -> Arc<Known> {
-        Arc::clone(&self.known.lock())
+    pub(super) fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshot.lock())
     }
 
     pub(super) fn note_receive(&self, messages: &[SqsMessage]) {
-        self.is_starved.store(messages.is_empty(), Relaxed);
+        self.was_empty.store(messages.is_empty(), Relaxed);
         // The age of a retry says nothing about the backlog.
         let first = messages.iter().filter(|message| receives(message) == 1).filter_map(sent_at).min();
         let age = first.and_then(|at| SystemClock.wall().duration_since(at).ok());
@@ -70,7 +70,7 @@ impl Checks {
 
     /// Notes whether the first target has stored a dead letter.
     pub(super) fn note_dead_letter(&self, is_stored: bool) {
-        self.doubts_targets.fetch_or(is_stored == self.known().targets.is_missing, Relaxed);
+        self.has_stale_targets.fetch_or(is_stored == self.snapshot().targets.is_missing, Relaxed);
         if is_stored {
             self.uses_second_target.store(false, Relaxed);
         }
@@ -82,7 +82,7 @@ impl Checks {
 
     /// Returns the queue that has got the last dead letter.
     pub(super) fn dead_letter_destination(&self) -> Destination {
-        let Targets { first, second, .. } = &self.known().targets;
+        let Targets { first, second, .. } = &self.snapshot().targets;
         let second = second.as_ref().filter(|_| self.uses_second_target.load(Relaxed));
         Destination::Queue(second.unwrap_or(first).clone())
     }
@@ -92,50 +92,52 @@ impl Checks {
         queue: &Queue,
         Check { operation, is_first }: Check,
     ) -> Result<Findings> {
-        let (queue, before) = (&Queue { operation, ..queue.clone() }, self.known());
-        let is_busy =
-            |error: &Error| is_brief(error) && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other);
-        let known = match self.read(queue, &before, is_first).await {
+        let (queue, before) = (&Queue { operation, ..queue.clone() }, self.snapshot());
+        let is_busy = |error: &Error| {
+            is_retryable(error) && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other)
+        };
+        let snapshot = match self.read(queue, &before, is_first).await {
             // The source itself may work, and reports it if not.
             Err(error) if !is_first && is_busy(&error) => {
                 let error = Chain(&error);
                 tracing::debug!(target: "windlass::sqs", queue = queue.text, error = %Escaped(&error), "cannot read the settings");
                 Arc::clone(&before)
             }
-            known => Arc::new(known?),
+            snapshot => Arc::new(snapshot?),
         };
-        *self.known.lock() = Arc::clone(&known);
+        *self.snapshot.lock() = Arc::clone(&snapshot);
         if self.options.dead_letter_queue.as_ref() == Some(&queue.text) {
             // A redrive or a purge also receives the messages that it leaves in the queue.
-            check_looking(queue, &known.settings.policy)?;
+            check_browsing(queue, &snapshot.settings.policy)?;
         }
         let mut findings = Findings::default();
         if self.options.dead_letters_of(&queue.text) != queue.text {
-            self.check_dead_letters(&known, is_first, &mut findings)?;
+            self.check_dead_letters(&snapshot, is_first, &mut findings)?;
         }
-        log_changes(&queue.text, &before.settings, &known.settings);
-        self.check_backlog(queue, &known, &mut findings);
+        log_changes(&queue.text, &before.settings, &snapshot.settings);
+        self.check_backlog(queue, &snapshot, &mut findings);
         Ok(findings)
     }
 
-    async fn read(&self, queue: &Queue, before: &Known, is_first: bool) -> Result<Known> {
+    async fn read(&self, queue: &Queue, before: &Snapshot, is_first: bool) -> Result<Snapshot> {
         let found = queue.settings().await?;
-        let is_blind = found.policy == Policy::Unknown;
-        let settings = if is_blind { Settings { ready: 0, ..before.settings.clone() } } else { found };
+        let lacks_permission = found.policy == Policy::Unknown;
+        let settings =
+            if lacks_permission { Settings { ready: 0, ..before.settings.clone() } } else { found };
         let mut targets = before.targets.clone();
-        if is_first || settings.policy != before.settings.policy || self.doubts_targets.load(Relaxed) {
+        if is_first || settings.policy != before.settings.policy || self.has_stale_targets.load(Relaxed) {
             targets = Targets::choose(queue, &settings.policy, &self.options, is_first).await?;
-            self.doubts_targets.store(false, Relaxed);
+            self.has_stale_targets.store(false, Relaxed);
         }
-        Ok(Known { settings, targets, is_blind })
+        Ok(Snapshot { settings, targets, lacks_permission })
     }
 
-    fn check_dead_letters(&self, known: &Known, is_first: bool, findings: &mut Findings) -> Result<()> {
-        if known.targets.is_missing {
+    fn check_dead_letters(&self, snapshot: &Snapshot, is_first: bool, findings: &mut Findings) -> Result<()> {
+        if snapshot.targets.is_missing {
             let text = format!(
                 "the dead-letter queue \"{}\" does not exist or is not accessible; create it, or set the \
                  `dead_letter_queue` option to another queue",
-                Name::new(&known.targets.first).native()
+                Name::new(&snapshot.targets.first).native()
             );
             // An open source still handles the good messages.
             if is_first && self.options.dead_letter_queue.is_some() {
@@ -149,7 +151,7 @@ impl Checks {
                 ),
             );
         }
-        if known.is_blind {
+        if snapshot.lacks_permission {
             findings.warn(
                 "permissions",
                 "SQS may dead-letter messages too early, or delete them while they wait for a retry, because \
@@ -161,9 +163,9 @@ impl Checks {
     }
 
     /// Finds messages that SQS holds back, or is about to delete. It reports neither.
-    fn check_backlog(&self, queue: &Queue, known: &Known, findings: &mut Findings) {
+    fn check_backlog(&self, queue: &Queue, snapshot: &Snapshot, findings: &mut Findings) {
         let (Settings { retention, ready, in_flight, .. }, oldest) =
-            (&known.settings, self.oldest.swap(0, Relaxed));
+            (&snapshot.settings, self.oldest.swap(0, Relaxed));
         if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
             let text = format!(
                 "waiting messages may soon be lost: a received message was already {oldest} s old, and SQS \
@@ -171,7 +173,7 @@ impl Checks {
             );
             findings.warn("retention", text);
         }
-        if *ready == 0 || !self.is_starved.load(Relaxed) {
+        if *ready == 0 || !self.was_empty.load(Relaxed) {
             return;
         }
         if *in_flight >= NEAR_QUOTA {
@@ -221,7 +223,7 @@ fn log_changes(queue: &str, before: &Settings, now: &Settings) {
 }
 
 /// Returns an error if receiving a message and returning it could dead-letter the message.
-pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
+pub(super) fn check_browsing(queue: &Queue, policy: &Policy) -> Result<()> {
     let (kind, text) = match policy {
         Policy::None => return Ok(()),
         // windlass creates these queues without a policy, and their messages are dead letters already.

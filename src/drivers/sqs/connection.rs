@@ -16,7 +16,7 @@ use aws_sdk_sqs::config::{Builder, ConfigBag, Credentials, IdentityCache, Interc
 use aws_sdk_sqs::error::{BoxError, ProvideErrorMetadata, SdkError};
 use parking_lot::Mutex;
 
-use super::errors::{classify, is_brief, is_denial, is_unsent};
+use super::errors::{classify, is_denial, is_retryable, is_unsent};
 use super::http;
 use super::names::Name;
 use crate::clock::backoff::Backoff;
@@ -29,7 +29,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Url, invalid};
 
 /// The time limit for all tries of a request. The engine waits for 10 s.
-pub(super) const LIMIT: Duration = Duration::from_secs(9);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The largest batch that SQS takes.
 pub(super) const BATCH: usize = 10;
@@ -38,8 +38,8 @@ const TRIES: u32 = 3;
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50));
 
 /// The time for which some servers of SQS may not know a new queue, and the pause between the tries in that time.
-const NEW_FOR: Duration = Duration::from_secs(5);
-const NEW_PAUSE: Duration = Duration::from_millis(200);
+const PROPAGATION_TIME: Duration = Duration::from_secs(5);
+const PROPAGATION_PAUSE: Duration = Duration::from_millis(200);
 
 /// The effect of a request, which decides how it is repeated. The SDK repeats nothing, because it would report only the
 /// last error.
@@ -119,13 +119,13 @@ impl Connection {
     pub(super) fn note_creation(&self, queue: &str, exists: bool) {
         let (name, now) = (Name::new(queue).native(), SystemClock.now());
         let mut created = self.created.lock();
-        created.retain(|other, at| *other != name && now < *at + NEW_FOR);
+        created.retain(|other, at| *other != name && now < *at + PROPAGATION_TIME);
         created.extend(exists.then_some((name, now)));
     }
 
     fn is_new(&self, queue: &str) -> bool {
         let created = self.created.lock();
-        created.get(&Name::new(queue).native()).is_some_and(|at| SystemClock.now() < *at + NEW_FOR)
+        created.get(&Name::new(queue).native()).is_some_and(|at| SystemClock.now() < *at + PROPAGATION_TIME)
     }
 
     /// Drops the idle HTTP connections.
@@ -201,14 +201,14 @@ impl Connection {
             self.has_replied.fetch_or(!result.as_ref().is_err_and(is_unknown), Ordering::Relaxed);
             let Err(error) = result else { return result };
             if error.kind() == ErrorKind::NotFound && self.is_new(queue) {
-                SystemClock.sleep(NEW_PAUSE).await;
+                SystemClock.sleep(PROPAGATION_PAUSE).await;
                 continue;
             }
             if matches!(effect, Effect::Stores(_)) && is_unknown(&error) && !is_unsent(&error) {
                 unknown = Some(error.clone());
             }
             let renews_login = error.kind() == ErrorKind::Unauthorized && session.has_login;
-            if is_only_try || number == TRIES || !(is_brief(&error) || renews_login) {
+            if is_only_try || number == TRIES || !(is_retryable(&error) || renews_login) {
                 return Err(unknown.unwrap_or(error));
             }
             SystemClock.sleep(PAUSES.delay(number, fastrand::u64(..))).await;
@@ -243,7 +243,7 @@ impl Session {
             .interceptor(destination.clone())
             .retry_config(RetryConfig::disabled())
             .timeout_config(
-                TimeoutConfig::disabled().into_builder().connect_timeout(http::CONNECT_LIMIT).build(),
+                TimeoutConfig::disabled().into_builder().connect_timeout(http::CONNECT_TIMEOUT).build(),
             );
         if config.http_client().is_none() {
             // Otherwise the SDK logs an error, because it cannot close a single connection of this client.
@@ -276,10 +276,10 @@ impl Session {
         sent: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let limit = match effect {
-            Effect::Idempotent => LIMIT / TRIES,
-            Effect::Stores(limit) => limit.max(LIMIT) / TRIES,
+            Effect::Idempotent => CALL_TIMEOUT / TRIES,
+            Effect::Stores(limit) => limit.max(CALL_TIMEOUT) / TRIES,
             // Before the caller gives up.
-            Effect::Receives(wait) => wait + LIMIT - Duration::from_secs(3),
+            Effect::Receives(wait) => wait + CALL_TIMEOUT - Duration::from_secs(3),
         };
         let (mut sent, timeout) = (pin!(sent), || Error::new(ErrorKind::Timeout, operation));
         match (within(&SystemClock, limit, &mut sent).await, effect) {

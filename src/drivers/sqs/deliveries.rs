@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::checks::Checks;
-use super::connection::{BATCH, Effect, LIMIT};
+use super::connection::{BATCH, CALL_TIMEOUT, Effect};
 use super::envelope;
 use super::errors::{is_denial, of_reply};
 use super::message::{self, incomplete, receives, with_earlier_deliveries};
@@ -46,7 +46,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
 
 /// The time for which SQS knows the id of a request.
-const REPEATS_FOR: Duration = Duration::from_secs(300);
+const ATTEMPT_ID_LIFETIME: Duration = Duration::from_secs(300);
 
 pub(super) type Token = Arc<Received>;
 
@@ -97,7 +97,7 @@ impl Deliveries {
     pub(super) async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<(Message, Token)>> {
         let (batch, requested_at) = self.receiver.receive(&self.queue, max.clamp(1, BATCH), wait).await?;
         self.checks.note_receive(&batch);
-        let settings = &self.checks.known().settings;
+        let settings = &self.checks.snapshot().settings;
         let max_bytes = settings.max_bytes.unwrap_or(MAX_BYTES);
         let mut messages = Vec::with_capacity(batch.len());
         for mut received in batch {
@@ -173,7 +173,7 @@ impl Deliveries {
             {
                 log::moved(queue, &self.checks.dead_letter_destination(), message);
             }
-        } else if let policy @ Policy::Moves { target, .. } = &self.checks.known().settings.policy
+        } else if let policy @ Policy::Moves { target, .. } = &self.checks.snapshot().settings.policy
             && policy.moves_after(token.receives)
         {
             let cause = Cause::new("max_receive_count").with_detail(reason_for_return(action));
@@ -227,7 +227,7 @@ impl Deliveries {
     /// delete the message.
     async fn prepare(&self, token: &Token, action: &Action) -> Result<Option<Duration>> {
         // SQS counts from the start of the receive, which may have waited long, until it carries out this request.
-        let held = SystemClock.now() - token.requested_at + LIMIT;
+        let held = SystemClock.now() - token.requested_at + CALL_TIMEOUT;
         let left = Duration::from_secs(LONGEST_TIMEOUT.saturating_sub(held).as_secs());
         let timeout = match action {
             Action::Remove => None,
@@ -240,7 +240,7 @@ impl Deliveries {
                 None
             }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
-            Action::Retry { message, .. } if self.must_hold(message) => {
+            Action::Retry { message, .. } if self.must_stay_in_flight(message) => {
                 let text = "the dead-letter queue refused the message, so it stays in flight; check that the \
                             dead-letter queue exists and allows `sqs:SendMessage`";
                 return Err(Error::new(ErrorKind::Refused, "settle")
@@ -264,10 +264,10 @@ impl Deliveries {
 
     /// Returns true for a refused dead letter that no copy can replace. The engine then holds it, so that the handler
     /// does not get it again.
-    fn must_hold(&self, message: &Message) -> bool {
+    fn must_stay_in_flight(&self, message: &Message) -> bool {
         DeadLetter::pending(message).is_some()
             && (self.queue.name().is_fifo() || message::is_full(message))
-            && !self.checks.known().targets.relies_on_policy
+            && !self.checks.snapshot().targets.relies_on_policy
     }
 
     /// Sends the replacement of a message, if it has one. Returns the delay if the message itself must return.
@@ -287,7 +287,7 @@ impl Deliveries {
 
     /// Returns the copy that returns to the queue in place of a message.
     fn replacement(&self, token: &Token, action: &Action) -> Option<Message> {
-        let known = self.checks.known();
+        let known = self.checks.snapshot();
         match (action, token.message.as_ref().filter(|_| known.settings.policy.moves_after(token.receives))) {
             // A copy would lose its place in the group.
             _ if self.queue.name().is_fifo() => None,
@@ -307,7 +307,7 @@ impl Deliveries {
     }
 
     async fn dead_letter(&self, letter: &Message) -> Result<()> {
-        let targets = &self.checks.known().targets;
+        let targets = &self.checks.snapshot().targets;
         let sent = self.publisher.dead_letter(&targets.first, letter).await;
         self.checks.note_dead_letter(sent.is_ok());
         match (sent, &targets.second) {
@@ -391,10 +391,12 @@ impl Receiver {
             return Ok((self.request(queue, max, wait, None).await?, now));
         }
         let failed = || self.failed_requests.lock();
-        let earlier = failed().pop().filter(|(_, start)| now.saturating_duration_since(*start) < REPEATS_FOR);
+        let earlier =
+            failed().pop().filter(|(_, start)| now.saturating_duration_since(*start) < ATTEMPT_ID_LIFETIME);
         let (id, start) = earlier.unwrap_or_else(|| (Uuid::new_v4().to_string(), now));
         let received =
-            within(&SystemClock, LIMIT - SHORT_WAIT + wait, self.request(queue, max, wait, Some(&id))).await;
+            within(&SystemClock, CALL_TIMEOUT - SHORT_WAIT + wait, self.request(queue, max, wait, Some(&id)))
+                .await;
         let received = received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")));
         if received.as_ref().is_err_and(|error| error.kind() != ErrorKind::Invalid) {
             failed().push((id, start));

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::watch;
 
-use super::connection::{BATCH, LIMIT};
+use super::connection::{BATCH, CALL_TIMEOUT};
 use super::deliveries::{Deliveries, SHORT_WAIT, Token};
-use super::errors::is_brief;
+use super::errors::is_retryable;
 use super::fifo_dead_letters::Sorted;
 use super::queue::Policy;
 use crate::clock::{LONGEST_WAIT, SystemClock, within};
@@ -27,11 +27,11 @@ const WAIT: Duration = Duration::from_secs(20);
 
 pub(super) struct SqsDriver {
     deliveries: Arc<Deliveries>,
-    intake: Intake,
+    mode: ReceiveMode,
 }
 
 /// The way in which a source receives.
-enum Intake {
+enum ReceiveMode {
     ShortPolls,
     LongPolls(LongPoll),
     /// The dead letters of a FIFO queue.
@@ -41,21 +41,21 @@ enum Intake {
 impl SqsDriver {
     pub(super) fn new(deliveries: Deliveries, polls_long: bool, is_tool: bool) -> Self {
         let deliveries = Arc::new(deliveries);
-        let intake = match (is_tool, polls_long) {
-            (true, _) if deliveries.queue.name().is_fifo() => Intake::Sorted(Sorted::default()),
+        let mode = match (is_tool, polls_long) {
+            (true, _) if deliveries.queue.name().is_fifo() => ReceiveMode::Sorted(Sorted::default()),
             // A long poll would outlive a redrive, and hide the messages that the redrive has left.
-            (true, _) | (_, false) => Intake::ShortPolls,
-            (false, true) => Intake::LongPolls(LongPoll::new(&deliveries)),
+            (true, _) | (_, false) => ReceiveMode::ShortPolls,
+            (false, true) => ReceiveMode::LongPolls(LongPoll::new(&deliveries)),
         };
-        Self { deliveries, intake }
+        Self { deliveries, mode }
     }
 
     /// Requeues the messages that the engine has not fetched.
     async fn stop_receiving(&self) -> Result<()> {
-        match &self.intake {
-            Intake::ShortPolls => Ok(()),
-            Intake::LongPolls(long_poll) => long_poll.stop().await,
-            Intake::Sorted(sorted) => sorted.requeue(&self.deliveries).await,
+        match &self.mode {
+            ReceiveMode::ShortPolls => Ok(()),
+            ReceiveMode::LongPolls(long_poll) => long_poll.stop().await,
+            ReceiveMode::Sorted(sorted) => sorted.requeue(&self.deliveries).await,
         }
     }
 }
@@ -77,8 +77,8 @@ impl Driver for SqsDriver {
             .with_lease(Some(receiver.lease))
             .with_exact_attempts(false)
             .with_retries_overtake(true);
-        let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.intake, Intake::Sorted(_)));
-        let settings = &checks.known().settings;
+        let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.mode, ReceiveMode::Sorted(_)));
+        let settings = &checks.snapshot().settings;
         let max_receives = match settings.policy {
             Policy::Moves { receives, .. } => Some(receives),
             Policy::None | Policy::Unknown => None,
@@ -92,7 +92,7 @@ impl Driver for SqsDriver {
             // A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
             fetches_keep_order: is_fifo,
             keys: KeyFacts::of_broker(is_fifo.then_some(1), false),
-            is_worth_repeating: is_brief,
+            is_worth_repeating: is_retryable,
             poll_interval: LONGEST_WAIT,
             prefetch_time: match settings.policy {
                 // Each stop or crash would use up a receive of all prefetched messages.
@@ -107,13 +107,13 @@ impl Driver for SqsDriver {
     }
 
     async fn fetch(&self, Fetch { max, .. }: Fetch) -> Result<Vec<(Message, Token)>> {
-        if let Intake::LongPolls(long_poll) = &self.intake
+        if let ReceiveMode::LongPolls(long_poll) = &self.mode
             && let Some(messages) = long_poll.take(max)
         {
             return Ok(messages);
         }
-        let fetched = match &self.intake {
-            Intake::Sorted(sorted) => Box::pin(sorted.take(&self.deliveries, max)).await,
+        let fetched = match &self.mode {
+            ReceiveMode::Sorted(sorted) => Box::pin(sorted.take(&self.deliveries, max)).await,
             _ => Box::pin(self.deliveries.receive(max, SHORT_WAIT)).await,
         };
         // All errors are transient here. SQS refuses new credentials for some seconds, for example.
@@ -130,7 +130,7 @@ impl Driver for SqsDriver {
 
     /// Without long polls, there is no pause, because each fetch waits for messages.
     async fn wait(&self) {
-        if let Intake::LongPolls(long_poll) = &self.intake {
+        if let ReceiveMode::LongPolls(long_poll) = &self.mode {
             long_poll.wait().await;
         }
     }
@@ -160,7 +160,7 @@ struct State {
     /// True until the next fetch, which finds out if the fault lasts.
     has_failed: bool,
     /// The number of messages for which the last fetch had room.
-    room: usize,
+    max_messages: usize,
     arrived: Messages,
 }
 
@@ -181,9 +181,9 @@ impl LongPoll {
     }
 
     /// Returns the reply for a fetch, unless the fetch needs its own request.
-    pub(super) fn take(&self, room: usize) -> Option<Messages> {
+    pub(super) fn take(&self, max_messages: usize) -> Option<Messages> {
         self.change(|state| {
-            (state.room, state.is_wanted, state.has_failed) = (room, true, false);
+            (state.max_messages, state.is_wanted, state.has_failed) = (max_messages, true, false);
             (state.is_running || !state.arrived.is_empty()).then(|| take(&mut state.arrived))
         })
     }
@@ -192,19 +192,19 @@ impl LongPoll {
     pub(super) async fn wait(&self) {
         loop {
             // SQS would move a message that a long poll has received after the end of its process.
-            let is_forbidden = self.deliveries.checks.known().settings.policy.moves_after(1);
-            let (has_news, room) = self.change(|state| {
+            let is_forbidden = self.deliveries.checks.snapshot().settings.policy.moves_after(1);
+            let (has_news, max_messages) = self.change(|state| {
                 let has_news =
                     state.has_failed || !state.arrived.is_empty() || is_forbidden && !state.is_running;
                 let starts = !has_news && !state.is_running;
                 state.is_running |= starts;
-                (has_news, starts.then_some(state.room))
+                (has_news, starts.then_some(state.max_messages))
             });
             if has_news {
                 return;
             }
-            if let Some(room) = room {
-                tokio::spawn(self.clone().poll(room));
+            if let Some(max_messages) = max_messages {
+                tokio::spawn(self.clone().poll(max_messages));
             }
             self.until(|state| !state.is_running).await;
         }
@@ -219,10 +219,11 @@ impl LongPoll {
         self.deliveries.requeue(arrived.into_iter().map(|(_, token)| token)).await
     }
 
-    async fn poll(self, room: usize) {
+    async fn poll(self, max_messages: usize) {
         let queue = &self.deliveries.queue.text;
-        let receiving = AssertUnwindSafe(Box::pin(self.deliveries.receive(room, WAIT))).catch_unwind();
-        let received = match within(&SystemClock, WAIT + LIMIT, receiving).await {
+        let receiving =
+            AssertUnwindSafe(Box::pin(self.deliveries.receive(max_messages, WAIT))).catch_unwind();
+        let received = match within(&SystemClock, WAIT + CALL_TIMEOUT, receiving).await {
             Some(Ok(received)) => received,
             Some(Err(_)) => {
                 Err(Error::new(ErrorKind::Other, "receive").with_message("the AWS SDK client panicked"))
@@ -240,7 +241,7 @@ impl LongPoll {
         let taken = self.until(|state| state.arrived.is_empty() || !state.is_wanted);
         within(&SystemClock, self.deliveries.receiver.lease / 4, taken).await;
         let left = self.change(|state| take(&mut state.arrived)).into_iter().map(|(_, token)| token);
-        let requeued = within(&SystemClock, LIMIT, Box::pin(self.deliveries.requeue(left))).await;
+        let requeued = within(&SystemClock, CALL_TIMEOUT, Box::pin(self.deliveries.requeue(left))).await;
         if let Err(error) = requeued.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle"))) {
             let error = Chain(&error);
             tracing::warn!(

@@ -22,12 +22,12 @@ pub(super) fn is_absent(error: &Error) -> bool {
 }
 
 /// Returns true if a queue or a permission is missing.
-pub(super) fn is_out_of_reach(error: &Error) -> bool {
+pub(super) fn is_inaccessible(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || is_denial(error)
 }
 
 /// Returns true if the same request may succeed in a moment.
-pub(super) fn is_brief(error: &Error) -> bool {
+pub(super) fn is_retryable(error: &Error) -> bool {
     error.is_transient() && error.kind() != ErrorKind::NotFound
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::sync::Mutex;
 
-use super::connection::{BATCH, LIMIT};
+use super::connection::{BATCH, CALL_TIMEOUT};
 use super::deliveries::{Deliveries, Token};
 use super::message::Properties;
 use crate::clock::{Clock, SystemClock, within};
@@ -27,7 +27,10 @@ const MAX_RECEIVES: usize = 64;
 const WAIT: Duration = Duration::from_secs(1);
 
 /// Receives up to `max` messages, oldest first. After an error, returns those that it has, too.
-pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message, Token)>, Result<()>) {
+pub(super) async fn receive_sorted(
+    deliveries: &Deliveries,
+    max: usize,
+) -> (Vec<(Message, Token)>, Result<()>) {
     let end = SystemClock.now() + MAX_TIME.min(deliveries.receiver.lease / 2);
     let (mut all, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
     loop {
@@ -66,7 +69,7 @@ fn sent<T: Default>(message: &Message, read: impl FnOnce(&Properties) -> T) -> T
 }
 
 async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
-    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, WAIT))).await;
+    let received = within(&SystemClock, CALL_TIMEOUT, Box::pin(deliveries.receive(max, WAIT))).await;
     received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")))
 }
 
@@ -81,7 +84,7 @@ impl Sorted {
         let (held, leased_at) = &mut *self.0.lock().await;
         let now = SystemClock.now();
         if held.is_empty() {
-            let (messages, result) = gather(deliveries, usize::MAX).await;
+            let (messages, result) = receive_sorted(deliveries, usize::MAX).await;
             (*held, *leased_at) = (messages.into(), Some(now));
             result?;
         }

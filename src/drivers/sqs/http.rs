@@ -16,12 +16,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::connection::Tls;
 use crate::network::tls::{Encryption, Trust};
 
-pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a client for SQS, which uses the proxies of the environment.
 pub(super) fn for_queues(tls: &Tls) -> Result<SharedHttpClient> {
     let client = build(Client::builder(), tls)?;
-    let transport = SharedHttpConnector::new(Transport { http: client.clone(), https: client, limit: None });
+    let transport =
+        SharedHttpConnector::new(Transport { http: client.clone(), https: client, timeout: None });
     Ok(http_client_fn(move |_, _| transport.clone()))
 }
 
@@ -32,15 +33,15 @@ pub(super) fn for_credentials(tls: &Tls) -> Result<SharedHttpClient> {
     // The metadata services use plain HTTP. A proxy would see the credentials, or return those of the wrong machine.
     let (http, https) = (build(Client::builder().no_proxy(), &tls)?, build(Client::builder(), &tls)?);
     Ok(http_client_fn(move |settings, _| {
-        let limit = settings.read_timeout();
-        SharedHttpConnector::new(Transport { http: http.clone(), https: https.clone(), limit })
+        let timeout = settings.read_timeout();
+        SharedHttpConnector::new(Transport { http: http.clone(), https: https.clone(), timeout })
     }))
 }
 
 fn build(builder: ClientBuilder, tls: &Tls) -> Result<Client> {
     let tls = Arc::unwrap_or_clone(Encryption::load(tls, Trust::FileAndSystem)?.config);
     let builder =
-        builder.redirect(Policy::none()).connect_timeout(CONNECT_LIMIT).tls_backend_preconfigured(tls);
+        builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).tls_backend_preconfigured(tls);
     builder.build().map_err(|error| Error::new(ErrorKind::Invalid, "connect").with_source(error))
 }
 
@@ -48,13 +49,13 @@ fn build(builder: ClientBuilder, tls: &Tls) -> Result<Client> {
 struct Transport {
     http: Client,
     https: Client,
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl HttpConnector for Transport {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let client = if request.uri().starts_with("https:") { &self.https } else { &self.http };
-        let exchanged = exchange(client.clone(), request, self.limit);
+        let exchanged = exchange(client.clone(), request, self.timeout);
         HttpConnectorFuture::new(async {
             exchanged.await.map_err(|error| match error.downcast::<reqwest::Error>() {
                 Ok(error) if error.is_timeout() => ConnectorError::timeout(error.without_url().into()),
@@ -68,11 +69,11 @@ impl HttpConnector for Transport {
 async fn exchange(
     client: Client,
     request: HttpRequest,
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<HttpResponse, BoxError> {
     let body = request.body().bytes().ok_or("streaming request bodies are not supported")?.to_vec();
     let mut request = reqwest::Request::try_from(request.try_into_http1x()?.map(|_| body))?;
-    *request.timeout_mut() = limit;
+    *request.timeout_mut() = timeout;
     let mut reply = client.execute(request).await?;
     let (status, headers) = (reply.status(), std::mem::take(reply.headers_mut()));
     let mut response = HttpResponse::new(status.into(), reply.bytes().await?.into());

@@ -13,7 +13,7 @@ use aws_sdk_sqs::config::{SharedCredentialsProvider, SharedHttpClient};
 use aws_types::service_config::ServiceConfigKey;
 
 use super::backend::SqsBackend;
-use super::connection::{Connection, LIMIT, has_login};
+use super::connection::{CALL_TIMEOUT, Connection, has_login};
 use super::http;
 use super::publisher::Features;
 use crate::broker::Broker;
@@ -91,12 +91,12 @@ impl Sqs {
                         `AWS_REGION`";
             return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
         };
-        let (lease, publish_limit) = (self.lease(), self.endpoint.publish_timeout.unwrap_or(LIMIT));
+        let (lease, publish_timeout) = (self.lease(), self.endpoint.publish_timeout.unwrap_or(CALL_TIMEOUT));
         Ok(SqsBackend::new(
             Connection::new(self.config, region, self.endpoint),
             self.features,
             lease,
-            publish_limit,
+            publish_timeout,
         ))
     }
 
@@ -257,5 +257,5 @@ fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["SQS", &time(LIMIT), &time(Sqs::new(SdkConfig::builder().build()).lease())]);
+    assert_row(&["SQS", &time(CALL_TIMEOUT), &time(Sqs::new(SdkConfig::builder().build()).lease())]);
 }

@@ -6,7 +6,7 @@ use aws_sdk_sqs::types::{Message as SqsMessage, MessageSystemAttributeName as Sy
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::OnceCell;
 
-use super::connection::{Effect, LIMIT};
+use super::connection::{CALL_TIMEOUT, Effect};
 use super::message::{MAX_ATTRIBUTES, sent_at, size, system};
 use super::names::Name;
 use super::queue::{Policy, Queue};
@@ -65,7 +65,7 @@ impl Origins {
 }
 
 async fn only_source(queue: &Queue) -> Option<String> {
-    let found = within(&SystemClock, LIMIT * 2 / 3, Box::pin(sources(queue))).await;
+    let found = within(&SystemClock, CALL_TIMEOUT * 2 / 3, Box::pin(sources(queue))).await;
     match found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, queue.operation))).as_deref() {
         Ok([source]) => Some(queue.name().sibling(source)),
         Ok(_) => None,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use uuid::Uuid;
 
-use super::connection::{BATCH, Connection, Effect, LIMIT};
+use super::connection::{BATCH, CALL_TIMEOUT, Connection, Effect};
 use super::errors::{is_absent, is_unsent, of_reply};
 use super::message::{
     self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, Properties, identifier, incomplete, size,
@@ -38,7 +38,7 @@ pub(super) const MAX_BYTES: usize = 1 << 20;
 const OPERATION: &str = "publish once";
 
 /// The time for which the setting of a queue is reused. Each request costs as much as a publish.
-const VALID: Duration = Duration::from_secs(60);
+const SCOPE_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// The features of SQS that the user has turned on.
 #[derive(Clone, Copy, Default)]
@@ -52,48 +52,54 @@ pub(super) struct Features {
 type Route = (runtime::Id, String);
 
 /// Has a batcher for each queue to which messages are being sent.
-struct Lane {
+struct Batchers {
     connection: Arc<Connection>,
-    limit: Duration,
-    batchers: Mutex<HashMap<Route, Arc<Batcher<Sender>>>>,
+    timeout: Duration,
+    by_route: Mutex<HashMap<Route, Arc<Batcher<Sender>>>>,
 }
 
-impl Lane {
+impl Batchers {
     fn batcher(&self, queue: &str) -> Arc<Batcher<Sender>> {
         let key = (Handle::current().id(), queue.to_owned());
-        let mut batchers = self.batchers.lock();
+        let mut batchers = self.by_route.lock();
         if let Some(batcher) = batchers.get(&key) {
             return Arc::clone(batcher);
         }
         batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1 || !batcher.is_idle());
-        let sender = Sender::new(Arc::clone(&self.connection), queue, self.limit);
-        Arc::clone(batchers.entry(key).or_insert(Arc::new(Batcher::new(sender, self.limit))))
+        let sender = Sender::new(Arc::clone(&self.connection), queue, self.timeout);
+        Arc::clone(batchers.entry(key).or_insert(Arc::new(Batcher::new(sender, self.timeout))))
     }
 
-    async fn send(&self, queue: &str, draft: Draft) -> Result<()> {
+    async fn send(&self, queue: &str, outgoing: Outgoing) -> Result<()> {
         let fix = "send a smaller message (the size includes the id, the headers and the Base64 encoding of \
                    a binary body)";
         // SQS itself reports such a message as invalid, and programs rely on that kind.
-        check_size("publish", draft.bytes(), MAX_BYTES, fix).map_err(|refused| {
+        check_size("publish", outgoing.bytes(), MAX_BYTES, fix).map_err(|refused| {
             let invalid = Error::new(ErrorKind::Invalid, "publish").with_context("queue", queue);
             invalid.with_message(refused.message().unwrap_or(fix))
         })?;
-        self.batcher(queue).publish(draft).await.map_err(for_caller)
+        self.batcher(queue).publish(outgoing).await.map_err(for_caller)
     }
 }
 
 pub(super) struct Publisher {
     features: Features,
-    new: Lane,
+    new: Batchers,
     /// Separate, so that a burst of new messages delays no settlement.
-    copies: Lane,
-    scopes: Scopes,
+    copies: Batchers,
+    scopes: DeduplicationScopes,
 }
 
 impl Publisher {
-    pub(super) fn new(connection: &Arc<Connection>, features: Features, limit: Duration) -> Self {
-        let lane = |limit| Lane { connection: Arc::clone(connection), limit, batchers: Mutex::default() };
-        Self { features, new: lane(limit), copies: lane(LIMIT), scopes: Scopes::default() }
+    pub(super) fn new(connection: &Arc<Connection>, features: Features, timeout: Duration) -> Self {
+        let batchers =
+            |timeout| Batchers { connection: Arc::clone(connection), timeout, by_route: Mutex::default() };
+        Self {
+            features,
+            new: batchers(timeout),
+            copies: batchers(CALL_TIMEOUT),
+            scopes: DeduplicationScopes::default(),
+        }
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
@@ -118,13 +124,14 @@ impl Publisher {
             return self.send_copy(&self.new, queue, message, delay, is_dead, None).await.map(drop);
         }
         let body = message::body(message);
-        let mut draft = Draft { delay, ..self.draft(queue, body, message, Attributes::new(), is_dead)? };
+        let mut outgoing =
+            Outgoing { delay, ..self.outgoing(queue, body, message, Attributes::new(), is_dead)? };
         if is_fifo && !message.is_copy() {
             identifier(message, GROUP)?;
             match identifier(message, DEDUPLICATION)? {
-                Some(id) => draft.deduplication = Some(id),
+                Some(id) => outgoing.deduplication = Some(id),
                 None if self.features.content_deduplication => {
-                    match self.new.send(queue, Draft { deduplication: None, ..draft.clone() }).await {
+                    match self.new.send(queue, Outgoing { deduplication: None, ..outgoing.clone() }).await {
                         // A queue without this feature needs an id.
                         Err(error) if error.kind() == ErrorKind::Invalid => {}
                         sent => return sent,
@@ -133,7 +140,7 @@ impl Publisher {
                 None => {}
             }
         }
-        self.new.send(queue, draft).await
+        self.new.send(queue, outgoing).await
     }
 
     /// Sends a message to a FIFO queue, with a key in place of any other deduplication id.
@@ -142,15 +149,15 @@ impl Publisher {
         if !message.is_copy() {
             identifier(message, GROUP)?;
         }
-        let draft = self.draft(queue, message::body(message), message, Attributes::new(), is_dead)?;
+        let outgoing = self.outgoing(queue, message::body(message), message, Attributes::new(), is_dead)?;
         // Messages without a group of their own share one, so the scope makes no difference to them.
-        if draft.group.as_deref() != Some(DEFAULT_GROUP) {
+        if outgoing.group.as_deref() != Some(DEFAULT_GROUP) {
             Box::pin(self.scopes.check(&self.new.connection, queue)).await.map_err(for_caller)?;
         }
         if message.is_copy() && message.metadata::<Properties>().is_some() {
             return self.send_copy(&self.new, queue, message, None, is_dead, deduplication).await.map(drop);
         }
-        self.new.send(queue, Draft { deduplication, ..draft }).await
+        self.new.send(queue, Outgoing { deduplication, ..outgoing }).await
     }
 
     /// Sends a received message in the form in which it arrived. SQS never drops the copy as a duplicate.
@@ -182,7 +189,7 @@ impl Publisher {
     /// the copy gets a random one.
     async fn send_copy(
         &self,
-        lane: &Lane,
+        batchers: &Batchers,
         queue: &str,
         message: &Message,
         delay: Option<Duration>,
@@ -193,11 +200,12 @@ impl Publisher {
         let message = message.into_copy();
         let (mut refusal, mut refused_bytes) = (Error::new(ErrorKind::Invalid, "publish"), usize::MAX);
         for (form, native) in message::forms(&message, is_dead && !is_dead_letter_queue(queue))? {
-            let mut draft = Draft { delay, ..self.draft(queue, body.clone(), &form, native, is_dead)? };
-            draft.deduplication = deduplication.clone().or(draft.deduplication);
-            let bytes = draft.bytes();
+            let mut outgoing =
+                Outgoing { delay, ..self.outgoing(queue, body.clone(), &form, native, is_dead)? };
+            outgoing.deduplication = deduplication.clone().or(outgoing.deduplication);
+            let bytes = outgoing.bytes();
             if bytes < refused_bytes {
-                match lane.send(queue, draft).await {
+                match batchers.send(queue, outgoing).await {
                     Err(error) if may_be_too_long(&error) => (refusal, refused_bytes) = (error, bytes),
                     sent => return sent.map(|()| form),
                 }
@@ -206,14 +214,14 @@ impl Publisher {
         Err(refusal)
     }
 
-    fn draft(
+    fn outgoing(
         &self,
         queue: &str,
         body: String,
         message: &Message,
         mut native: Attributes,
         is_dead: bool,
-    ) -> Result<Draft> {
+    ) -> Result<Outgoing> {
         let (sent, is_fifo) = (message.metadata::<Properties>(), Name::new(queue).is_fifo());
         let foreign_group = sent.and_then(|sent| sent.group.clone()).filter(|_| message.is_copy());
         let mut message = message.clone();
@@ -243,7 +251,12 @@ impl Publisher {
             group => group.or_else(|| Some(DEFAULT_GROUP.into())),
         };
         let trace = sent.and_then(|sent| sent.trace_header.clone());
-        Ok(Draft { group, trace, deduplication: is_fifo.then(unique), ..Draft::new(queue, body, attributes) })
+        Ok(Outgoing {
+            group,
+            trace,
+            deduplication: is_fifo.then(unique),
+            ..Outgoing::new(queue, body, attributes)
+        })
     }
 }
 
@@ -272,7 +285,7 @@ pub(super) fn seconds(duration: Duration) -> i32 {
 
 /// The parts of a request that stores a message.
 #[derive(Clone)]
-pub(super) struct Draft {
+pub(super) struct Outgoing {
     pub(super) body: String,
     pub(super) attributes: Attributes,
     /// `None` stands for the delay of the queue.
@@ -284,7 +297,7 @@ pub(super) struct Draft {
     pub(super) has_order: bool,
 }
 
-impl Draft {
+impl Outgoing {
     pub(super) fn new(queue: &str, body: String, attributes: Attributes) -> Self {
         let has_order = Name::new(queue).is_fifo();
         Self { body, attributes, delay: None, group: None, deduplication: None, trace: None, has_order }
@@ -310,7 +323,7 @@ impl Draft {
     }
 }
 
-impl Item for Draft {
+impl Item for Outgoing {
     fn bytes(&self) -> usize {
         size(&self.body, &self.attributes)
     }
@@ -323,57 +336,57 @@ impl Item for Draft {
 pub(super) struct Sender {
     connection: Arc<Connection>,
     queue: String,
-    limit: Duration,
+    timeout: Duration,
     /// True from a request that could not connect until SQS replies again.
     is_unreachable: AtomicBool,
 }
 
 impl Sender {
-    pub(super) fn new(connection: Arc<Connection>, queue: &str, limit: Duration) -> Self {
-        Self { connection, queue: queue.to_owned(), limit, is_unreachable: AtomicBool::new(false) }
+    pub(super) fn new(connection: Arc<Connection>, queue: &str, timeout: Duration) -> Self {
+        Self { connection, queue: queue.to_owned(), timeout, is_unreachable: AtomicBool::new(false) }
     }
 
-    async fn send_one(&self, url: &str, draft: &Draft) -> Result<()> {
-        let system = draft.system_attributes()?;
-        let sent = self.connection.call("publish", &self.queue, Effect::Stores(self.limit), |client| {
+    async fn send_one(&self, url: &str, outgoing: &Outgoing) -> Result<()> {
+        let system = outgoing.system_attributes()?;
+        let sent = self.connection.call("publish", &self.queue, Effect::Stores(self.timeout), |client| {
             client
                 .send_message()
                 .queue_url(url)
-                .message_body(&draft.body)
-                .set_message_attributes(Some(draft.attributes.clone()))
+                .message_body(&outgoing.body)
+                .set_message_attributes(Some(outgoing.attributes.clone()))
                 .set_message_system_attributes(system.clone())
-                .set_delay_seconds(draft.delay.map(seconds))
-                .set_message_group_id(draft.group.clone())
-                .set_message_deduplication_id(draft.deduplication.clone())
+                .set_delay_seconds(outgoing.delay.map(seconds))
+                .set_message_group_id(outgoing.group.clone())
+                .set_message_deduplication_id(outgoing.deduplication.clone())
                 .send()
         });
         sent.await?.message_id.map(drop).ok_or_else(no_id)
     }
 
-    async fn send_batch(&self, url: &str, drafts: &[Draft]) -> Result<Vec<Result<()>>> {
+    async fn send_batch(&self, url: &str, batch: &[Outgoing]) -> Result<Vec<Result<()>>> {
         let entries: Vec<_> =
-            drafts.iter().enumerate().map(|(index, draft)| draft.entry(index)).collect::<Result<_>>()?;
+            batch.iter().enumerate().map(|(index, outgoing)| outgoing.entry(index)).collect::<Result<_>>()?;
         let tries = AtomicUsize::new(0);
-        let reply = self.connection.call("publish", &self.queue, Effect::Stores(self.limit), |client| {
+        let reply = self.connection.call("publish", &self.queue, Effect::Stores(self.timeout), |client| {
             tries.fetch_add(1, Ordering::Relaxed);
             client.send_message_batch().queue_url(url).set_entries(Some(entries.clone())).send()
         });
-        let (reply, mut results) = (reply.await?, Vec::with_capacity(drafts.len()));
+        let (reply, mut results) = (reply.await?, Vec::with_capacity(batch.len()));
         let is_stored = |index: usize| reply.successful.iter().any(|stored| stored.id == entries[index].id);
-        for (index, draft) in drafts.iter().enumerate() {
+        for (index, outgoing) in batch.iter().enumerate() {
             let Some(failed) = reply.failed.iter().find(|failed| failed.id == entries[index].id) else {
                 results.push(if is_stored(index) { Ok(()) } else { Err(no_id()) });
                 continue;
             };
-            let is_overtaken = draft.group().is_some()
-                && (index..drafts.len()).any(|later| drafts[later].group == draft.group && is_stored(later));
+            let is_overtaken = outgoing.group().is_some()
+                && (index..batch.len()).any(|later| batch[later].group == outgoing.group && is_stored(later));
             let result = if is_overtaken {
                 // Repeating it would change the order without the knowledge of the caller.
                 let (status, code) = (if failed.sender_fault { 400 } else { 500 }, Some(failed.code()));
                 Err(of_reply("publish", &self.queue, status, code, failed.message()))
             } else {
                 // Alone, the message is repeated after throttling, or gets the exact error.
-                Box::pin(self.send_one(url, draft)).await
+                Box::pin(self.send_one(url, outgoing)).await
             };
             results.push(result.map_err(|error| {
                 // An earlier try of the batch may have stored the message.
@@ -405,7 +418,7 @@ fn no_id() -> Error {
 }
 
 impl Outlet for Sender {
-    type Item = Draft;
+    type Item = Outgoing;
     /// The URL of the queue.
     type Link = String;
 
@@ -421,10 +434,10 @@ impl Outlet for Sender {
         self.connection.url("publish", &self.queue).await
     }
 
-    async fn send(&self, url: &String, drafts: &[Draft]) -> Result<Vec<Result<()>>> {
-        let results = match drafts {
-            [draft] => self.send_one(url, draft).await.map(|()| vec![Ok(())]),
-            _ => self.send_batch(url, drafts).await,
+    async fn send(&self, url: &String, batch: &[Outgoing]) -> Result<Vec<Result<()>>> {
+        let results = match batch {
+            [outgoing] => self.send_one(url, outgoing).await.map(|()| vec![Ok(())]),
+            _ => self.send_batch(url, batch).await,
         };
         self.is_unreachable.fetch_or(results.as_ref().is_err_and(is_unsent), Ordering::Relaxed);
         results
@@ -434,7 +447,7 @@ impl Outlet for Sender {
         is_unsent(error)
     }
 
-    fn may_concern_some(error: &Error, _: &[Draft]) -> bool {
+    fn may_concern_some(error: &Error, _: &[Outgoing]) -> bool {
         matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Unsupported)
     }
 }
@@ -443,9 +456,9 @@ impl Outlet for Sender {
 ///
 /// The lock is fair, so that messages keep their order while one of them asks.
 #[derive(Default)]
-pub(super) struct Scopes(tokio::sync::Mutex<HashMap<String, Instant>>);
+pub(super) struct DeduplicationScopes(tokio::sync::Mutex<HashMap<String, Instant>>);
 
-impl Scopes {
+impl DeduplicationScopes {
     /// Returns an error if a key would count only within its group. A role that may not read the setting passes.
     pub(super) async fn check(&self, connection: &Arc<Connection>, queue: &str) -> Result<()> {
         let mut checked = self.0.lock().await;
@@ -461,7 +474,7 @@ impl Scopes {
                 .with_message(text)
                 .with_context("queue", queue));
         }
-        checked.insert(queue.to_owned(), after(SystemClock.now(), VALID));
+        checked.insert(queue.to_owned(), after(SystemClock.now(), SCOPE_CACHE_TTL));
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use aws_sdk_sqs::types::QueueAttributeName as Attribute;
 use serde_json::Value;
 
 use super::connection::{Connection, Effect};
-use super::errors::{is_denial, is_out_of_reach};
+use super::errors::{is_denial, is_inaccessible};
 use super::names::Name;
 use crate::broker::QueueStats;
 use crate::clock::{Clock, SystemClock, after};
@@ -22,10 +22,10 @@ pub(super) const CREATE: &str = "create queue";
 const RETENTION: &str = "1209600";
 
 /// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
-const NAME_LIMIT: Duration = Duration::from_secs(75);
-const NAME_PAUSE: Duration = Duration::from_secs(3);
+const NAME_REUSE_TIMEOUT: Duration = Duration::from_secs(75);
+const NAME_REUSE_PAUSE: Duration = Duration::from_secs(3);
 
-const PURGE_LIMIT: Duration = Duration::from_secs(75);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(75);
 const PURGE_PAUSE: Duration = Duration::from_secs(3);
 
 /// The redrive policy of a queue.
@@ -159,7 +159,7 @@ fn read_policy(queue: Name<'_>, text: &str) -> Option<Policy> {
 
 /// Creates a queue, or accepts the one that exists.
 pub(super) async fn create(connection: &Connection, queue: &str) -> Result<()> {
-    create_by(connection, queue, SystemClock.now() + NAME_LIMIT).await
+    create_by(connection, queue, SystemClock.now() + NAME_REUSE_TIMEOUT).await
 }
 
 /// Like [`create`], but returns `Refused` instead of waiting for the name of a deleted queue.
@@ -184,7 +184,7 @@ async fn create_by(connection: &Connection, queue: &str, end: Instant) -> Result
         Error::new(ErrorKind::Invalid, CREATE).with_message(text)
     };
     let found = connection.find_url(CREATE, queue).await;
-    found.map(drop).map_err(|error| if is_out_of_reach(&error) { refusal } else { error })
+    found.map(drop).map_err(|error| if is_inaccessible(&error) { refusal } else { error })
 }
 
 /// Sends `CreateQueue`, and waits until the queue can be used.
@@ -217,20 +217,20 @@ async fn request_creation(connection: &Connection, queue: &str, end: Instant) ->
         );
     }
     while !is_created {
-        SystemClock.sleep(NAME_PAUSE).await;
+        SystemClock.sleep(NAME_REUSE_PAUSE).await;
         is_created = create().await?;
     }
     connection.note_creation(queue, true);
     // Other processes do not know that the queue is new.
     match connection.find_url(CREATE, queue).await {
-        Err(error) if !is_out_of_reach(&error) => Err(error),
+        Err(error) if !is_inaccessible(&error) => Err(error),
         _ => Ok(()),
     }
 }
 
 /// An earlier purge does not promise to delete later messages. So this waits until they are gone, or SQS accepts another.
 pub(super) async fn purge(queue: &Queue) -> Result<()> {
-    let end = after(SystemClock.now(), PURGE_LIMIT);
+    let end = after(SystemClock.now(), PURGE_TIMEOUT);
     let mut has_warned = false;
     while !request_purge(queue, end).await? && has_messages(queue).await? {
         if !std::mem::replace(&mut has_warned, true) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Consumers, Retries, Survey};
+use super::{Consumers, RetryConsumer, RetryTopicState};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::clients::{Clients, Inspector};
 use crate::drivers::kafka::feed::Feed;
@@ -23,19 +23,19 @@ const FEED_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time between two searches, and that for which a partition must stand still.
-const INTERVAL: Duration = Duration::from_secs(10);
-const LIMIT: Duration = Duration::from_secs(20);
+const STALL_INTERVAL: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(20);
 
 /// A running watcher. Dropping this ends it.
 pub(super) struct Watcher {
-    subjects: Arc<Subjects>,
+    shared: Arc<Watched>,
     thread: Thread,
 }
 
 #[derive(Default)]
-struct Subjects {
+struct Watched {
     feeds: Mutex<Vec<Weak<Feed>>>,
-    new_retries: Mutex<Vec<Weak<Retries>>>,
+    new_retries: Mutex<Vec<Weak<RetryConsumer>>>,
     expects_retries: AtomicBool,
 }
 
@@ -46,48 +46,50 @@ impl Watcher {
         if let Some(watcher) = slot.upgrade().filter(|watcher| !watcher.thread.has_ended()) {
             return Ok(watcher);
         }
-        let subjects = Arc::<Subjects>::default();
-        let parts = (Arc::clone(clients), Arc::clone(&subjects));
+        let shared = Arc::<Watched>::default();
+        let parts = (Arc::clone(clients), Arc::clone(&shared));
         let thread = clients.cluster.threads.spawn(move |stop| run(&parts.0, &parts.1, stop))?;
-        let watcher = Arc::new(Self { subjects, thread });
+        let watcher = Arc::new(Self { shared, thread });
         *slot = Arc::downgrade(&watcher);
         Ok(watcher)
     }
 
     pub(super) fn watch_feed(&self, feed: &Arc<Feed>) {
-        self.subjects.feeds.lock().push(Arc::downgrade(feed));
+        self.shared.feeds.lock().push(Arc::downgrade(feed));
     }
 
-    pub(super) fn watch_retries(&self, retries: &Arc<Retries>) {
-        self.subjects.new_retries.lock().push(Arc::downgrade(retries));
+    pub(super) fn watch_retries(&self, retries: &Arc<RetryConsumer>) {
+        self.shared.new_retries.lock().push(Arc::downgrade(retries));
         self.expect_retries();
     }
 
     /// Looks at the retries now.
     pub(super) fn expect_retries(&self) {
-        self.subjects.expects_retries.store(true, SeqCst);
+        self.shared.expects_retries.store(true, SeqCst);
         self.thread.wake();
     }
 }
 
-fn run(clients: &Clients, subjects: &Subjects, stop: &CancellationToken) {
+fn run(clients: &Clients, shared: &Watched, stop: &CancellationToken) {
     let inspector = Inspector::new(clients, "receive", stop).once();
-    let (mut surveys, mut survey_at, mut stalls) = (Vec::new(), SystemClock.now(), Stalls::default());
+    let (mut watched, mut retries_due_at, mut stalls) = (Vec::new(), SystemClock.now(), Stalls::default());
     while !stop.is_cancelled() {
         let feeds: Vec<_> = {
-            let mut feeds = subjects.feeds.lock();
+            let mut feeds = shared.feeds.lock();
             feeds.retain(|feed| feed.upgrade().is_some_and(|feed| !feed.is_closed()));
             feeds.iter().filter_map(Weak::upgrade).collect()
         };
-        let mut result = feeds.iter().try_for_each(|feed| check(inspector, feed));
+        let mut result = feeds.iter().try_for_each(|feed| check_feed(inspector, feed));
         result = result.and(stalls.search(inspector, &feeds));
         for feed in &feeds {
-            result = result.and(corruption::review(inspector, feed));
+            result = result.and(corruption::recheck(inspector, feed));
         }
-        if subjects.expects_retries.swap(false, SeqCst) || survey_at <= SystemClock.now() {
-            surveys.extend(subjects.new_retries.lock().drain(..).map(|retries| (retries, Survey::default())));
-            result = result.and(survey(inspector, &mut surveys));
-            survey_at = after(SystemClock.now(), RETRY_INTERVAL);
+        if shared.expects_retries.swap(false, SeqCst) || retries_due_at <= SystemClock.now() {
+            watched.extend(
+                shared.new_retries.lock().drain(..).map(|retries| (retries, RetryTopicState::default())),
+            );
+            result = result.and(check_retries(inspector, &mut watched));
+            retries_due_at = after(SystemClock.now(), RETRY_INTERVAL);
         }
         // The members and the fetchers report an outage.
         if let Err(error) = result {
@@ -98,17 +100,17 @@ fn run(clients: &Clients, subjects: &Subjects, stop: &CancellationToken) {
 }
 
 /// Finds out if a feed that is suspect or has a fault can read its topic. Returns an error if that stays unknown.
-fn check(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
+fn check_feed(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
     let had_fault = feed.fault().is_some();
-    if !feed.is_suspect.swap(false, SeqCst) && !had_fault {
+    if !feed.needs_check.swap(false, SeqCst) && !had_fault {
         return Ok(());
     }
     match inspector.partitions(&feed.topic).and_then(|_| inspector.check_reading(&feed.topic)) {
-        Ok(()) if had_fault => feed.repair(),
+        Ok(()) if had_fault => feed.recover(),
         Ok(()) => {}
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => feed.fail(error),
         Err(error) => {
-            feed.is_suspect.store(true, SeqCst);
+            feed.needs_check.store(true, SeqCst);
             return Err(error);
         }
     }
@@ -116,23 +118,27 @@ fn check(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
 }
 
 /// Asks for the ends of all topics for retries at once, and lets each queue respond to its own.
-fn survey(inspector: Inspector<'_>, surveys: &mut Vec<(Weak<Retries>, Survey)>) -> Result<()> {
-    surveys.retain(|(retries, _)| retries.upgrade().is_some_and(|retries| !retries.is_closed()));
+fn check_retries(
+    inspector: Inspector<'_>,
+    watched: &mut Vec<(Weak<RetryConsumer>, RetryTopicState)>,
+) -> Result<()> {
+    watched.retain(|(retries, _)| retries.upgrade().is_some_and(|retries| !retries.is_closed()));
     let mut topics = Vec::new();
-    for (retries, survey) in &mut *surveys {
+    for (retries, known) in &mut *watched {
         if let Some(retries) = retries.upgrade() {
-            retries.list(inspector, survey)?;
-            topics.push((retries.topic.clone(), survey.partitions.clone()));
+            retries.refresh_partitions(inspector, known)?;
+            topics.push((retries.topic.clone(), known.partitions.clone()));
         }
     }
     let asked: Vec<_> = topics.iter().map(|(topic, partitions)| (topic, &partitions[..])).collect();
-    let ends =
-        inspector.ends(&asked).inspect_err(|_| surveys.iter_mut().for_each(|(_, survey)| survey.doubt()))?;
+    let ends = inspector
+        .ends(&asked)
+        .inspect_err(|_| watched.iter_mut().for_each(|(_, known)| known.invalidate_partitions()))?;
     let mut result = Ok(());
-    for (retries, survey) in &mut *surveys {
+    for (retries, known) in &mut *watched {
         let Some(retries) = retries.upgrade() else { continue };
         let Some(ends) = ends.get(&retries.topic.name) else { continue };
-        result = result.and(retries.review(inspector, survey, ends));
+        result = result.and(retries.check(inspector, known, ends));
     }
     result
 }
@@ -145,13 +151,13 @@ pub(super) struct Stalls {
 }
 
 impl Stalls {
-    /// Sets [`Feed::withheld`] if a search is due. Blocks.
+    /// Sets [`Feed::stalled_partitions`] if a search is due. Blocks.
     pub(super) fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
         let now = SystemClock.now();
-        if now < *self.search_at.get_or_insert(after(now, INTERVAL)) {
+        if now < *self.search_at.get_or_insert(after(now, STALL_INTERVAL)) {
             return Ok(());
         }
-        self.search_at = Some(after(now, INTERVAL));
+        self.search_at = Some(after(now, STALL_INTERVAL));
         let awaited: Vec<_> = feeds.iter().map(|feed| feed.awaited_offsets()).collect();
         let ids: Vec<Vec<_>> = awaited.iter().map(|offsets| offsets.keys().copied().collect()).collect();
         // One request shows that most partitions are at their end. It fails if any of them has no leader.
@@ -161,14 +167,14 @@ impl Stalls {
             let topic = &feed.topic;
             let ends = ends.as_ref().and_then(|ends| ends.get(&topic.name));
             offsets.retain(|id, offset| ends.and_then(|ends| ends.get(id)).is_none_or(|end| *offset < *end));
-            let mut withheld = Vec::new();
+            let mut stalled_partitions = Vec::new();
             for (id, offset) in confirm(inspector, feed, offsets)? {
                 let key = (topic.group.clone(), topic.name.clone(), id, offset);
                 let first = self.since.get(&key).copied().unwrap_or(now);
-                withheld.extend((after(first, LIMIT) <= now).then_some(id));
+                stalled_partitions.extend((after(first, STALL_THRESHOLD) <= now).then_some(id));
                 since.insert(key, first);
             }
-            *feed.withheld.lock() = withheld;
+            *feed.stalled_partitions.lock() = stalled_partitions;
         }
         self.since = since;
         Ok(())
@@ -180,7 +186,7 @@ fn confirm(inspector: Inspector<'_>, feed: &Feed, mut offsets: ByPartition<i64>)
     if offsets.is_empty() || feed.fault().is_some() {
         return Ok(ByPartition::new());
     }
-    let (mut led, _) = inspector.led_partitions(&feed.topic)?;
+    let (mut led, _) = inspector.partitions_with_leader(&feed.topic)?;
     led.retain(|id| offsets.contains_key(id));
     let stored = inspector.stored(&feed.topic, &led)?;
     offsets.retain(|id, offset| stored.get(id).is_none_or(|stored| stored.start.max(*offset) < stored.end));

@@ -6,7 +6,7 @@
 
 use std::time::SystemTime;
 
-use super::partition::{Flow, Ownership, Partition, Room, Token};
+use super::partition::{Budget, Flow, Ownership, Partition, Token};
 use crate::drivers::kafka::names::ByPartition;
 use crate::source::PartitionLimits;
 
@@ -40,26 +40,26 @@ impl Assignment {
     /// Puts records of all partitions in flight. Returns true if that must be committed before they start.
     pub(super) fn take(
         &mut self,
-        room: &mut Room,
+        budget: &mut Budget,
         mut shares: Option<&mut Shares>,
         tokens: &mut Vec<Token>,
         now: SystemTime,
     ) -> bool {
         let prepared = self.partitions.values_mut().filter_map(|each| each.prepare(now).then_some(each));
-        let (mut available, mut must_count): (Vec<_>, _) = (prepared.collect(), false);
-        if available.is_empty() || room.records == 0 {
+        let (mut available, mut must_commit): (Vec<_>, _) = (prepared.collect(), false);
+        if available.is_empty() || budget.records == 0 {
             return false;
         }
         self.turn = (self.turn + 1) % available.len();
         available.rotate_left(self.turn);
         while let Some(partition) = available.pop() {
-            let count = room.records.div_ceil(available.len() + 1);
-            must_count |= match &mut shares {
-                Some(shares) => take_share(partition, count, shares, room, tokens),
-                None => partition.take(count, room, tokens),
+            let count = budget.records.div_ceil(available.len() + 1);
+            must_commit |= match &mut shares {
+                Some(shares) => take_share(partition, count, shares, budget, tokens),
+                None => partition.take(count, budget, tokens),
             };
         }
-        must_count
+        must_commit
     }
 
     pub(super) fn next_due(&self) -> Option<SystemTime> {
@@ -121,38 +121,38 @@ fn take_share(
     partition: &mut Partition,
     count: usize,
     shares: &mut Shares,
-    room: &mut Room,
+    budget: &mut Budget,
     tokens: &mut Vec<Token>,
 ) -> bool {
-    let share = shares.room_for(&partition.ownership);
+    let share = shares.budget_for(&partition.ownership);
     partition.is_throttled = share.records == 0 || share.bytes == 0;
     shares.is_exhausted |= partition.is_throttled;
-    let allowed = Room { records: share.records.min(room.records), bytes: share.bytes.min(room.bytes) };
+    let allowed = Budget { records: share.records.min(budget.records), bytes: share.bytes.min(budget.bytes) };
     let mut left = allowed;
-    let must_count = partition.take(count, &mut left, tokens);
+    let must_commit = partition.take(count, &mut left, tokens);
     let taken = allowed.minus(left);
     shares.spend(&partition.ownership, taken);
-    *room = room.minus(taken);
-    must_count
+    *budget = budget.minus(taken);
+    must_commit
 }
 
 /// The room for the partitions of a source during one fetch.
 pub(in crate::drivers::kafka) struct Shares {
     /// The reserve of each partition.
-    reserve: Room,
+    reserve: Budget,
     /// The free part of the common pool.
-    pool: Room,
+    pool: Budget,
     /// True if a partition has records, but no room.
     pub(in crate::drivers::kafka) is_exhausted: bool,
 }
 
 impl Shares {
     pub(in crate::drivers::kafka) fn new(limits: PartitionLimits, partitions: usize) -> Self {
-        let reserve = Room {
+        let reserve = Budget {
             records: limits.reserved_messages.div_ceil(partitions),
             bytes: limits.reserved_bytes.div_ceil(partitions),
         };
-        let pool = Room { records: limits.pooled_messages, bytes: limits.pooled_bytes };
+        let pool = Budget { records: limits.pooled_messages, bytes: limits.pooled_bytes };
         Self { reserve, pool, is_exhausted: false }
     }
 
@@ -161,18 +161,18 @@ impl Shares {
         self.pool = self.pool.minus(partition.prefetched().minus(self.reserve));
     }
 
-    pub(super) fn room_for(&self, partition: &Ownership) -> Room {
+    pub(super) fn budget_for(&self, partition: &Ownership) -> Budget {
         let reserve = self.reserve.minus(partition.prefetched());
         // Each worker can get a record, however large the others are.
         let least = usize::from(!partition.has_waiting());
-        Room {
+        Budget {
             records: reserve.records.saturating_add(self.pool.records).max(least),
             bytes: reserve.bytes.saturating_add(self.pool.bytes).max(least),
         }
     }
 
     /// Charges the pool for further records of a partition.
-    pub(super) fn spend(&mut self, partition: &Ownership, taken: Room) {
+    pub(super) fn spend(&mut self, partition: &Ownership, taken: Budget) {
         let reserve = self.reserve.minus(partition.prefetched());
         self.pool = self.pool.minus(taken.minus(reserve));
     }

@@ -26,16 +26,16 @@ const OVERHEAD: usize = 300;
 ///
 /// A record that kills the process does so before the next regular commit. It is among the first that the next owner
 /// delivers, so from then on its crashes count. Records that are newer than the assignment cannot have killed an owner.
-const COUNTED_FETCHES: u32 = 20;
+const COMMITTED_FETCHES: u32 = 20;
 
 /// The part of a fetch that is still free, or another amount of records.
 #[derive(Clone, Copy)]
-pub(in crate::drivers::kafka) struct Room {
+pub(in crate::drivers::kafka) struct Budget {
     pub(in crate::drivers::kafka) records: usize,
     pub(in crate::drivers::kafka) bytes: usize,
 }
 
-impl Room {
+impl Budget {
     pub(super) fn minus(self, other: Self) -> Self {
         Self {
             records: self.records.saturating_sub(other.records),
@@ -261,34 +261,34 @@ impl Partition {
     }
 
     /// Puts up to `share` records in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&mut self, share: usize, room: &mut Room, tokens: &mut Vec<Token>) -> bool {
+    pub(super) fn take(&mut self, share: usize, budget: &mut Budget, tokens: &mut Vec<Token>) -> bool {
         let mut entries = Vec::with_capacity(share.min(self.ready.len()));
-        while entries.len() < share.min(room.records)
-            && room.bytes > 0
+        while entries.len() < share.min(budget.records)
+            && budget.bytes > 0
             && self.may_start()
             && let Some(entry) = self.ready.pop_front()
         {
             self.ready_bytes -= weight(&entry.stored);
-            room.bytes = room.bytes.saturating_sub(entry.stored.size());
+            budget.bytes = budget.bytes.saturating_sub(entry.stored.size());
             entries.push(entry);
         }
-        room.records -= entries.len();
+        budget.records -= entries.len();
         for run in entries.chunk_by(|a, b| a.offsets.end == b.offsets.start && a.crashes == b.crashes) {
             self.checkpoint.deliver(run[0].offsets.start..run[run.len() - 1].offsets.end, run[0].crashes);
         }
-        let must_count = if entries.iter().any(|entry| entry.crashes > 0) {
+        let must_commit = if entries.iter().any(|entry| entry.crashes > 0) {
             self.fetches = 0;
             true
         } else {
             let has_old = entries.first().is_some_and(|entry| entry.offsets.end <= self.first_end);
             self.fetches = self.fetches.saturating_add(u32::from(has_old));
-            has_old && self.fetches <= COUNTED_FETCHES
+            has_old && self.fetches <= COMMITTED_FETCHES
         };
         tokens.extend(entries.into_iter().map(|entry| {
             let retry = self.checkpoint.retry(entry.offset());
             Token::new(&self.ownership, entry, retry)
         }));
-        must_count && self.has_commits()
+        must_commit && self.has_commits()
     }
 
     /// Finishes deliveries. Adjacent offsets finish together, because each change of the checkpoint is slow.
@@ -371,8 +371,8 @@ impl Ownership {
         self.is_lost.load(SeqCst)
     }
 
-    pub(super) fn prefetched(&self) -> Room {
-        Room { records: self.prefetched.load(SeqCst), bytes: self.prefetched_bytes.load(SeqCst) }
+    pub(super) fn prefetched(&self) -> Budget {
+        Budget { records: self.prefetched.load(SeqCst), bytes: self.prefetched_bytes.load(SeqCst) }
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -523,7 +523,7 @@ mod tests {
     use std::sync::Weak;
     use std::time::UNIX_EPOCH;
 
-    use super::{Checkpoint, Incoming, Partition, Polled, Role, Room, Stored, Token};
+    use super::{Budget, Checkpoint, Incoming, Partition, Polled, Role, Stored, Token};
 
     fn new(checkpoint: Checkpoint, end: i64) -> Partition {
         Partition::new(Weak::new(), Role::Main, 0, checkpoint, end)
@@ -538,13 +538,13 @@ mod tests {
     fn counted(mut partition: Partition) -> impl Iterator<Item = i64> {
         (0..200).filter(move |offset| {
             push(&mut partition, *offset);
-            partition.take(1, &mut Room { records: 1, bytes: 1 }, &mut Vec::new())
+            partition.take(1, &mut Budget { records: 1, bytes: 1 }, &mut Vec::new())
         })
     }
 
     fn take(partition: &mut Partition) -> Vec<Token> {
         let mut tokens = Vec::new();
-        partition.take(usize::MAX, &mut Room { records: usize::MAX, bytes: usize::MAX }, &mut tokens);
+        partition.take(usize::MAX, &mut Budget { records: usize::MAX, bytes: usize::MAX }, &mut tokens);
         tokens
     }
 

@@ -20,13 +20,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::committer::Committer;
 use self::orphans::Orphans;
-use super::{SILENCE_LIMIT, Shared, Status};
+use super::{SILENCE_TIMEOUT, Shared, Status};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::browse::Reader;
 use crate::drivers::kafka::checkpoint::Checkpoint;
 use crate::drivers::kafka::clients::{Clients, Inspector, bounds, without};
-use crate::drivers::kafka::connection::{Context, partitions, persist};
+use crate::drivers::kafka::connection::{Context, partitions, retry_request};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Partition};
 use crate::drivers::kafka::names::{ByPartition, Role};
@@ -39,15 +39,15 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const STRATEGIES: [&str; 2] = ["cooperative-sticky", "range,roundrobin"];
 
 /// The time between two reviews, and that before a consumer is replaced.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The time for which a member waits for the next source to open or close, and the longest wait for all of them.
-const QUIET: Duration = Duration::from_millis(200);
-const GATHER_LIMIT: Duration = Duration::from_secs(3);
+const SUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
+const SUBSCRIBE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The longest wait for a rebalance before a member ends. Java consumers notice one within 3 s.
-const LEAVE_LIMIT: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time after which partitions whose progress cannot be read get a warning, and the time between warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const SLOW_COMMITS: Duration = Duration::from_secs(30);
 
 /// The time limit for finding the ends at which a new group starts.
-const START_LIMIT: Duration = Duration::from_secs(8);
+const START_OFFSETS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The number of accepted heartbeats after which a member without partitions has joined. The first often brings none.
 const SPARE_HEARTBEATS: u64 = 2;
@@ -69,7 +69,7 @@ type Consumer = BaseConsumer<Context<Group>>;
 type ByTopic = BTreeMap<String, BTreeSet<i32>>;
 
 /// The reason why a consumer cannot go on.
-enum End {
+enum Exit {
     Failed(Error),
     WrongStrategy(Error),
     /// Another process has the same static id. Joining again would throw that one out.
@@ -80,7 +80,7 @@ enum End {
     SlowCommits,
 }
 
-impl From<Error> for End {
+impl From<Error> for Exit {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -94,10 +94,10 @@ pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &Cancellat
         let strategy = STRATEGIES[refusals % STRATEGIES.len()];
         let ended = consume(clients, shared, strategy, request_timeout, &mut orphans, stop);
         shared.feeds().iter().for_each(|feed| feed.remove(|_| true));
-        refusals += usize::from(matches!(ended, Err(End::WrongStrategy(_))));
+        refusals += usize::from(matches!(ended, Err(Exit::WrongStrategy(_))));
         match ended {
-            Ok(()) | Err(End::Rejoin) => {}
-            Err(End::SlowCommits) => {
+            Ok(()) | Err(Exit::Rejoin) => {}
+            Err(Exit::SlowCommits) => {
                 request_timeout = clients.cluster.options.longest_request_timeout();
                 tracing::warn!(
                     target: LOG, group = %Escaped(&shared.first.group), ?request_timeout,
@@ -105,9 +105,9 @@ pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &Cancellat
                      timeout; to avoid this rebalance in future, raise `socket.timeout.ms`"
                 );
             }
-            Err(End::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
-            Err(End::Replaced(error)) => return shared.fail(error),
-            Err(End::Failed(error) | End::WrongStrategy(error)) => {
+            Err(Exit::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
+            Err(Exit::Replaced(error)) => return shared.fail(error),
+            Err(Exit::Failed(error) | Exit::WrongStrategy(error)) => {
                 shared.fail(error);
                 pause(RESTART_PAUSE, stop);
             }
@@ -123,7 +123,7 @@ fn consume(
     request_timeout: Duration,
     orphans: &mut Orphans,
     stop: &CancellationToken,
-) -> Result<(), End> {
+) -> Result<(), Exit> {
     let config = clients.cluster.options.member(&shared.first, strategy, request_timeout);
     let consumer: Arc<Consumer> =
         clients.cluster.client(config, Group::new(clients, shared, request_timeout, stop))?;
@@ -135,7 +135,10 @@ fn consume(
         let diverted = context.logs.divert(consumer.client(), || run_threads(&consumer, orphans));
         diverted.map_err(|error| Request::read("receive", &shared.first).failed(error))?
     };
-    leave(&consumer, matches!(result, Err(End::Rejoin | End::SlowCommits)) || shared.resigns.load(SeqCst));
+    leave(
+        &consumer,
+        matches!(result, Err(Exit::Rejoin | Exit::SlowCommits)) || shared.must_leave.load(SeqCst),
+    );
     context.inner.is_closing.store(true, SeqCst);
     result
 }
@@ -150,7 +153,7 @@ fn spawn<'scope>(
 }
 
 /// Polls a consumer, while other threads commit and watch its session.
-fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
+fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), Exit> {
     let group @ Group { clients, shared, stop, .. } = &consumer.context().inner;
     let ended = CancellationToken::new();
     std::thread::scope(|scope| {
@@ -164,7 +167,7 @@ fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
             inspector: Inspector::new(clients, "receive", stop),
             subscribed: HashMap::new(),
             outdated_since: None,
-            review_at: SystemClock.now(),
+            check_at: SystemClock.now(),
             warn_at: None,
             slow_since: None,
         };
@@ -173,7 +176,7 @@ fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
         lease.unpark();
         drop(shared.commits.commit()); // wakes the committer
         // From here on, the consumer repeats no join, which would hold up its last commit and its leave.
-        if stop.is_cancelled() && !shared.resigns.load(SeqCst) && !group.owned.lock().is_empty() {
+        if stop.is_cancelled() && !shared.must_leave.load(SeqCst) && !group.owned.lock().is_empty() {
             group.is_closing.store(true, SeqCst);
             consumer.close_queue().map_err(|error| Request::read("close", &shared.first).failed(error))?;
         }
@@ -184,18 +187,18 @@ fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
 /// Leaves the group if dropping the consumer would not. The next rebalance would then wait for the end of its session.
 ///
 /// With a cooperative strategy, librdkafka leaves only while it gives up a partition, or when it is unsubscribed. A
-/// static member leaves only if it `resigns`.
-fn leave(consumer: &Consumer, resigns: bool) {
+/// static member leaves only if it `must_leave`.
+fn leave(consumer: &Consumer, must_leave: bool) {
     let context = consumer.context();
     let (options, group) = (&context.cluster.options, &context.inner);
     let has_partitions = || !group.owned.lock().is_empty();
-    if !resigns
+    if !must_leave
         && (has_partitions() || options.is_static(&group.shared.first) || !options.has_classic_protocol())
     {
         return;
     }
     consumer.unsubscribe();
-    let end = after(SystemClock.now(), LEAVE_LIMIT);
+    let end = after(SystemClock.now(), LEAVE_TIMEOUT);
     loop {
         // The callbacks run in a poll. An error no longer matters.
         drop(consumer.poll(TICK / 10));
@@ -213,13 +216,13 @@ struct Session<'a> {
     /// The topics of the subscription, each with the number of its repairs that the consumer has seen, if that is known.
     subscribed: HashMap<String, Option<u32>>,
     outdated_since: Option<Instant>,
-    review_at: Instant,
+    check_at: Instant,
     warn_at: Option<Instant>,
     slow_since: Option<Instant>,
 }
 
 impl Session<'_> {
-    fn run(mut self, orphans: &mut Orphans) -> Result<(), End> {
+    fn run(mut self, orphans: &mut Orphans) -> Result<(), Exit> {
         let context = self.consumer.context();
         while !self.group.stop.is_cancelled() {
             if self.needs_last_commit() {
@@ -240,23 +243,23 @@ impl Session<'_> {
                 self.load_partitions();
                 self.shared.status.send_replace(Status::Joined);
             }
-            if self.review_at <= SystemClock.now() {
+            if self.check_at <= SystemClock.now() {
                 context.check_certificates()?;
-                if self.review_connection() {
+                if self.check_connection() {
                     if self.has_slow_commits() {
                         // A last commit would only time out, too.
                         self.shared.feeds().iter().for_each(|feed| feed.remove(|_| true));
-                        return Err(End::SlowCommits);
+                        return Err(Exit::SlowCommits);
                     }
-                    self.review_repairs();
+                    self.check_recovered_topics();
                     self.load_partitions();
                     let has_joined = matches!(*self.shared.status.borrow(), Status::Joined);
                     let may_have_orphans = has_joined && context.cluster.options.has_classic_protocol();
                     if may_have_orphans && orphans.needs_rebalance(self.group, self.inspector) {
-                        return Err(End::Rejoin);
+                        return Err(Exit::Rejoin);
                     }
                 }
-                self.review_at = after(SystemClock.now(), REVIEW_INTERVAL);
+                self.check_at = after(SystemClock.now(), CHECK_INTERVAL);
             }
         }
         Ok(())
@@ -265,19 +268,19 @@ impl Session<'_> {
     /// Returns true if commits keep timing out, although the coordinator replies and no join holds them up.
     fn has_slow_commits(&mut self) -> bool {
         let context = self.consumer.context();
-        let is_suspect = self.group.request_timeout < context.cluster.options.longest_request_timeout()
+        let is_slow = self.group.request_timeout < context.cluster.options.longest_request_timeout()
             && !context.signals.is_joining()
             && self.shared.commits.age() > self.group.request_timeout
             // The review of the connection reports a coordinator that is away.
             && self.inspector.once().commits(&self.shared.first, &[0]).is_ok();
         let now = SystemClock.now();
-        self.slow_since = is_suspect.then(|| self.slow_since.unwrap_or(now));
+        self.slow_since = is_slow.then(|| self.slow_since.unwrap_or(now));
         self.slow_since.is_some_and(|since| after(since, SLOW_COMMITS) <= now)
     }
 
     /// Returns true if the last source is closing, and a join could hold up the commit for which it waits.
     fn needs_last_commit(&self) -> bool {
-        let is_ending = self.shared.roster.lock().attached == 0;
+        let is_ending = self.shared.attached_feeds.lock().attached == 0;
         is_ending
             && self.consumer.context().cluster.options.has_classic_protocol()
             && self.shared.feeds().iter().any(|feed| !feed.assignment().is_committed())
@@ -297,14 +300,14 @@ impl Session<'_> {
 
     /// Subscribes to the topics of the open feeds, once no further source seems to follow.
     fn update_subscription(&mut self) -> Result<()> {
-        let (mut roster, now) = (self.shared.roster.lock(), SystemClock.now());
-        roster.feeds.retain(|feed| {
+        let (mut attached_feeds, now) = (self.shared.attached_feeds.lock(), SystemClock.now());
+        attached_feeds.feeds.retain(|feed| {
             let topic = &feed.topic.name;
             !feed.is_closed()
                 || self.subscribed.contains_key(topic)
                 || self.group.owned.lock().contains_key(topic)
         });
-        let open = roster.feeds.iter().filter(|feed| !feed.is_closed());
+        let open = attached_feeds.feeds.iter().filter(|feed| !feed.is_closed());
         let is_current = open.clone().count() == self.subscribed.len()
             && open.clone().all(|feed| self.subscribed.contains_key(&feed.topic.name));
         // Without an open feed, the member is about to end.
@@ -313,13 +316,13 @@ impl Session<'_> {
             return Ok(());
         }
         let others_follow = self.shared.opening.load(SeqCst) > 0
-            || !self.subscribed.is_empty() && now < after(roster.changed_at, QUIET);
-        if others_follow && now < after(*self.outdated_since.get_or_insert(now), GATHER_LIMIT) {
+            || !self.subscribed.is_empty() && now < after(attached_feeds.changed_at, SUBSCRIBE_DELAY);
+        if others_follow && now < after(*self.outdated_since.get_or_insert(now), SUBSCRIBE_DELAY_MAX) {
             return Ok(());
         }
         let known = |topic: &String| self.subscribed.get(topic).copied().unwrap_or(Some(0));
         let wanted = open.map(|feed| (feed.topic.name.clone(), known(&feed.topic.name))).collect();
-        drop(roster);
+        drop(attached_feeds);
         (self.subscribed, self.outdated_since) = (wanted, None);
         let subscribed = self.consumer.subscribe(&Vec::from_iter(self.subscribed.keys().map(String::as_str)));
         subscribed.map_err(|error| Request::read("receive", &self.shared.first).failed(error))
@@ -341,7 +344,7 @@ impl Session<'_> {
             has_loaded = true;
             let Err(error) = load(self.consumer, self.inspector, feed, &missing) else { continue };
             let is_outage = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected);
-            feed.is_suspect.fetch_or(!is_outage, SeqCst);
+            feed.needs_check.fetch_or(!is_outage, SeqCst);
             failure = Some((feed.topic.name.clone(), missing, error));
             if is_outage {
                 break;
@@ -367,23 +370,23 @@ impl Session<'_> {
         }
     }
 
-    fn note(&mut self, cause: KafkaError) -> Result<(), End> {
+    fn note(&mut self, cause: KafkaError) -> Result<(), Exit> {
         let fatal =
             self.consumer.client().fatal_error().map(|(code, _)| KafkaError::MessageConsumptionFatal(code));
         let (is_fatal, cause) = (fatal.is_some(), fatal.unwrap_or(cause));
         let (code, error) =
             (cause.rdkafka_error_code(), Request::read("receive", &self.shared.first).failed(cause));
         match (code, error.kind()) {
-            (Some(Code::InconsistentGroupProtocol), _) => return Err(End::WrongStrategy(error)),
+            (Some(Code::InconsistentGroupProtocol), _) => return Err(Exit::WrongStrategy(error)),
             // A commit that outlasts the session is sent without a member id, so the group takes it for that of a rival.
             (Some(Code::FencedInstanceId), _) if self.has_lost_classic_session() => {
-                return Err(End::Rejoin);
+                return Err(Exit::Rejoin);
             }
-            (Some(Code::FencedInstanceId), _) => return Err(End::Replaced(error)),
+            (Some(Code::FencedInstanceId), _) => return Err(Exit::Replaced(error)),
             (Some(Code::UnreleasedInstanceId), _) => return Err(self.wait_for_instance(error).into()),
             _ if is_fatal => return Err(error.into()),
             (Some(Code::TopicAuthorizationFailed), _) | (_, ErrorKind::NotFound) => {
-                self.shared.suspect_all();
+                self.shared.request_checks();
                 // A broker can be late to learn of a new topic.
                 self.subscribed.values_mut().for_each(|seen| *seen = None);
             }
@@ -418,7 +421,7 @@ impl Session<'_> {
     }
 
     /// Reports an outage, and finds out if it is over. Returns true if the consumer is connected.
-    fn review_connection(&self) -> bool {
+    fn check_connection(&self) -> bool {
         let context = self.consumer.context();
         let is_connected = context.probe(self.consumer.client(), "commit", Some(&self.shared.first.name));
         let failure = self.shared.failure();
@@ -427,7 +430,7 @@ impl Session<'_> {
             .group
             .lost_at
             .lock()
-            .is_some_and(|at| failure.is_some() || after(at, SILENCE_LIMIT) <= SystemClock.now());
+            .is_some_and(|at| failure.is_some() || after(at, SILENCE_TIMEOUT) <= SystemClock.now());
         // A join shows that the coordinator accepts connections. It can hold up commits for a whole rebalance, which gets
         // a warning from the committer.
         let silence = self.shared.commits.age().min(context.signals.time_since_join());
@@ -435,7 +438,7 @@ impl Session<'_> {
             context.outage().into_iter().for_each(|error| self.shared.fail(error));
         } else if failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Refused) {
             // Only an assignment shows that a refusal has ended.
-        } else if is_dropped || self.shared.is_expired.load(SeqCst) || silence >= SILENCE_LIMIT {
+        } else if is_dropped || self.shared.is_expired.load(SeqCst) || silence >= SILENCE_TIMEOUT {
             self.shared.fail(self.shared.lost_coordinator());
         } else if failure.is_some() {
             self.shared.status.send_replace(Status::Joined);
@@ -444,15 +447,15 @@ impl Session<'_> {
     }
 
     /// Asks for the topics that can be read again. The consumer then adds them to its subscription at once.
-    fn review_repairs(&mut self) {
+    fn check_recovered_topics(&mut self) {
         for feed in self.shared.feeds().iter().filter(|feed| feed.fault().is_none()) {
-            let repairs = feed.repairs();
+            let recoveries = feed.recoveries();
             if let Some(seen) =
-                self.subscribed.get_mut(&feed.topic.name).filter(|seen| **seen != Some(repairs))
+                self.subscribed.get_mut(&feed.topic.name).filter(|seen| **seen != Some(recoveries))
                 && partitions(self.consumer.client(), Request::read("receive", &feed.topic), RESTART_PAUSE)
                     .is_ok()
             {
-                *seen = Some(repairs);
+                *seen = Some(recoveries);
             }
         }
     }
@@ -558,7 +561,7 @@ impl Group {
             }
             _ => Ok(()),
         };
-        if let Err(error) = persist(&self.stop, commit) {
+        if let Err(error) = retry_request(&self.stop, commit) {
             let text = "failed to commit offsets before a rebalance revoked these partitions, so some \
                 records will be redelivered";
             tracing::warn!(target: LOG, partitions = ?moved, error = %Escaped(Chain(&error)), "{}", Escaped(&text));
@@ -623,7 +626,7 @@ impl ConsumerContext for Context<Group> {
             group.assign(moved);
             if is_cooperative { consumer.incremental_assign(&none) } else { consumer.assign(&none) }
         } else {
-            group.revoke(consumer, &moved, self.cluster.options.revoke_limit);
+            group.revoke(consumer, &moved, self.cluster.options.revoke_timeout);
             if is_cooperative { consumer.incremental_unassign(&none) } else { consumer.unassign() }
         };
         if let Err(error) = answered {
@@ -644,15 +647,15 @@ fn load(consumer: &Consumer, inspector: Inspector<'_>, feed: &Arc<Feed>, ids: &[
     let inspector = inspector.once();
     match inspector.identify(&[feed]) {
         // The first renewal asks again.
-        Err(error) if !feed.has_had(ids) => {
+        Err(error) if !feed.has_owned(ids) => {
             tracing::debug!(target: LOG, topic = topic.name, error = %Escaped(Chain(&error)), "cannot find the id");
         }
         identified => identified?,
     }
     let mut checkpoints = inspector.checkpoints(topic, ids)?;
-    checkpoints.retain(|id, commit| !feed.is_void(*id, commit));
+    checkpoints.retain(|id, commit| !feed.is_stale_commit(*id, commit));
     // A partition without a leader must not hold up the others. They only need their ends to count fewer fetches.
-    let (led, _) = inspector.led_partitions(topic)?;
+    let (led, _) = inspector.partitions_with_leader(topic)?;
     let led: Vec<_> = ids.iter().copied().filter(|id| led.contains(id)).collect();
     let ends = inspector.bounds(topic, &led, Start::Latest).unwrap_or_else(|error| {
         tracing::debug!(target: LOG, topic = topic.name, error = %Escaped(Chain(&error)), "cannot find the ends");
@@ -663,7 +666,7 @@ fn load(consumer: &Consumer, inspector: Inspector<'_>, feed: &Arc<Feed>, ids: &[
     let (from_end, from_start): (Vec<_>, _) =
         without(&led, &checkpoints).into_iter().partition(|id| *id < skipped);
     // The member stops before an open transaction, whose records are new. The inspector would pass them.
-    let at_ends = bounds(consumer, topic, &from_end, Start::Latest, START_LIMIT)
+    let at_ends = bounds(consumer, topic, &from_end, Start::Latest, START_OFFSETS_TIMEOUT)
         .map_err(|error| Request::read("receive", topic).failed(error))?;
     let starts = inspector.bounds(topic, &from_start, Start::Earliest)?.into_iter().chain(at_ends);
     checkpoints.extend(starts.map(|(id, offset)| (id, Checkpoint::at(offset))));

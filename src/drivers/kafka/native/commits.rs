@@ -8,7 +8,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientContext, Offset, TopicPartitionList, bindings as rd};
 
 use super::{
-    Owned, Patience, check, failed, prepare, present, rd_kafka_commit, rd_kafka_error_code,
+    Deadline, Owned, check, failed, prepare, present, rd_kafka_commit, rd_kafka_error_code,
     rd_kafka_event_error, to_result, wait,
 };
 use crate::drivers::kafka::cached::Borrowed;
@@ -37,7 +37,7 @@ pub(in crate::drivers::kafka) fn read<C: ConsumerContext>(
     consumer: &Borrowed<'_, BaseConsumer<C>>,
     group: &str,
     partitions: &[Commit],
-    patience: Patience<'_>,
+    deadline: Deadline<'_>,
 ) -> KafkaResult<Replies> {
     let client = consumer.client();
     let group = CString::new(group)?;
@@ -58,7 +58,7 @@ pub(in crate::drivers::kafka) fn read<C: ConsumerContext>(
         let request = rd::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr());
         let mut request = Owned::new(request, rd::rd_kafka_ListConsumerGroupOffsets_destroy)?;
         rd::rd_kafka_ListConsumerGroupOffsets(client.native_ptr(), &raw mut request.0, 1, options.0, queue.0);
-        let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
+        let event = wait(&queue, Some(deadline)).inspect_err(|_| consumer.discard())?;
         check(rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_ListConsumerGroupOffsets_result(event.0))?;
         let mut count = 0;
@@ -72,7 +72,7 @@ pub(in crate::drivers::kafka) fn write<C: ConsumerContext>(
     consumer: &Borrowed<'_, BaseConsumer<C>>,
     group: &str,
     commits: &[Commit],
-    patience: Patience<'_>,
+    deadline: Deadline<'_>,
 ) -> KafkaResult<Replies> {
     let client = consumer.client();
     let group = CString::new(group)?;
@@ -89,7 +89,7 @@ pub(in crate::drivers::kafka) fn write<C: ConsumerContext>(
             options.0,
             queue.0,
         );
-        let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
+        let event = wait(&queue, Some(deadline)).inspect_err(|_| consumer.discard())?;
         check(rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_AlterConsumerGroupOffsets_result(event.0))?;
         let mut count = 0;

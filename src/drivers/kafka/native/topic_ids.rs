@@ -15,14 +15,14 @@ use super::{Owned, check, prepare, present, rd_kafka_error_code, rd_kafka_event_
 pub(in crate::drivers::kafka) fn topic_ids<C: ClientContext>(
     client: &Client<C>,
     names: &[&str],
-    limit: Duration,
+    timeout: Duration,
 ) -> KafkaResult<HashMap<String, KafkaResult<Uuid>>> {
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let (mut pointers, mut ids) = (Vec::from_iter(names.iter().map(|name| name.as_ptr())), HashMap::new());
     // SAFETY: All arguments are alive during each call, and librdkafka copies them. The event owns `count` descriptions.
     // That of a topic which the broker has left out of its reply is null.
     unsafe {
-        let (queue, options) = prepare(client, limit.as_millis().try_into().unwrap_or(i32::MAX))?;
+        let (queue, options) = prepare(client, timeout.as_millis().try_into().unwrap_or(i32::MAX))?;
         let topics = rd::rd_kafka_TopicCollection_of_topic_names(pointers.as_mut_ptr(), pointers.len());
         let topics = Owned::new(topics, rd::rd_kafka_TopicCollection_destroy)?;
         rd::rd_kafka_DescribeTopics(client.native_ptr(), topics.0, options.0, queue.0);

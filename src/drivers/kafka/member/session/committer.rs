@@ -14,7 +14,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::{Consumer, Group};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
-use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
+use crate::drivers::kafka::checkpoint::{Checkpoint, MAX_METADATA_LEN};
 use crate::drivers::kafka::clients::Inspector;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Ownership};
@@ -72,7 +72,7 @@ struct Change<'a> {
 
 impl Committer {
     pub(super) fn new() -> Self {
-        Self { limit: LONGEST_TEXT, accepted: 0, warn_at: None }
+        Self { limit: MAX_METADATA_LEN, accepted: 0, warn_at: None }
     }
 
     /// Commits the partitions that have changed. Blocks, and can do so until a coordinator that has died is replaced.
@@ -131,7 +131,7 @@ impl Committer {
     }
 
     fn shorten(&mut self, refused: usize) {
-        if self.limit == LONGEST_TEXT {
+        if self.limit == MAX_METADATA_LEN {
             let text = "the broker rejected the commit metadata as too large, so a restart may redeliver \
                 finished records; set `offset.metadata.max.bytes` to 4096 on the brokers";
             tracing::warn!(target: LOG, "{}", Escaped(&text));
@@ -207,7 +207,7 @@ fn fail(feed: &Feed, cause: KafkaError) -> Error {
     if error.kind() == ErrorKind::NotFound {
         feed.fail(error.clone());
     } else if is_about_topic {
-        feed.is_suspect.store(true, SeqCst);
+        feed.needs_check.store(true, SeqCst);
     }
     error
 }

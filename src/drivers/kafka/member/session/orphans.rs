@@ -25,7 +25,7 @@ pub(in crate::drivers::kafka::member) struct Orphans {
     has_found: bool,
     /// For each topic, the number of partitions for which the member has joined again. It does so only once, because
     /// the owner may be another program that commits nothing.
-    remedied: HashMap<String, usize>,
+    rejoined_for: HashMap<String, usize>,
 }
 
 impl Orphans {
@@ -62,7 +62,7 @@ impl Orphans {
                 target: LOG, topic,
                 "a partition appears to be unassigned; rejoining the consumer group to trigger a rebalance"
             );
-            self.remedied.insert(topic, count);
+            self.rejoined_for.insert(topic, count);
         }
         is_confirmed
     }
@@ -72,7 +72,7 @@ impl Orphans {
         let (topic, owned) = (&feed.topic, group.owned(feed));
         let mut others = inspector.partitions(topic)?;
         let count = others.len();
-        others.retain(|id| !owned.contains(id) && self.remedied.get(&topic.name) != Some(&count));
+        others.retain(|id| !owned.contains(id) && self.rejoined_for.get(&topic.name) != Some(&count));
         let uncommitted = without(&others, &inspector.commits(topic, &others)?);
         Ok(inspector.stored(topic, &uncommitted)?.values().any(|stored| !stored.is_empty()).then_some(count))
     }
