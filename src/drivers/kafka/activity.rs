@@ -1,4 +1,6 @@
-//! Finds the members that read a topic, without joining their group.
+//! Finds out whether a consumer group is reading a topic, without joining the group.
+//!
+//! The backend adds the result to the survey of a queue, which tools such as the overview show.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,25 +16,30 @@ use crate::broker::backend::{Presence, Remark};
 use crate::drivers::shared::memo::Memo;
 use crate::error::{Chain, Escaped, Result};
 
-/// The time limit for describing a group. The request waits for all brokers, so it fails while one is down.
+/// The timeout for describing a group. The request waits for all brokers, so it fails while one is down.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The subscription of each member of a group. `None` if they are unknown.
+/// A cache, by group, of the raw subscription metadata of each member. `None` if the group could not be described.
 pub(super) type Subscriptions = Memo<Option<Vec<Vec<u8>>>>;
 
+/// Returns whether a member of the topic's group subscribes to the topic.
 pub(super) async fn presence(clients: &Arc<Clients>, known: &Subscriptions, topic: &Topic) -> Presence {
     let subscriptions = known.get(&topic.group, describe(clients, topic.clone())).await;
     let is_read = |all: &[Vec<u8>]| all.iter().any(|subscription| has_topic(subscription, &topic.name));
     subscriptions.as_deref().map_or(Presence::Unknown, |all| Presence::known(is_read(all)))
 }
 
-/// Returns true if the subscription of a member names a topic. It has each name after its length.
+/// Returns true if a member's raw subscription metadata names a topic.
+///
+/// The protocol writes each name after its length as a big-endian `u16`. This searches for those bytes instead of
+/// parsing.
 pub(super) fn has_topic(subscription: &[u8], topic: &str) -> bool {
     let name = [&(topic.len() as u16).to_be_bytes(), topic.as_bytes()].concat();
     subscription.windows(name.len()).any(|bytes| bytes == name)
 }
 
-/// Returns a remark if the group has no commit in the topic.
+/// Explains why a group without a commit in the topic shows no backlog (it starts at the end), or the whole topic as
+/// its backlog. Returns `None` if the group has a commit.
 pub(super) async fn remark(
     clients: &Arc<Clients>,
     topic: Topic,

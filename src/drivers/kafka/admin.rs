@@ -1,4 +1,8 @@
-//! Creates and deletes topics, and reads their settings.
+//! Creates and deletes single topics through Kafka's admin API, and reads their settings.
+//!
+//! A cluster's policy can cap the size limit, the retention and the replication of a new topic. No request reveals the
+//! caps, so [`Admin::create`] tries the candidates of [`Replication`] and [`Capacity`], safest first. `lifecycle`
+//! decides which topics a queue needs. A "copy" is a retry or a dead letter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,13 +24,13 @@ use crate::error::{Chain, Escaped, Result};
 
 pub(super) const MAX_BYTES: &str = "max.message.bytes";
 
-/// Stands for the default of the cluster.
+/// The partition count or replication factor with which Kafka uses the cluster's default.
 const DEFAULT: i32 = -1;
 
-/// The time between two renewals of the token. Most of them find it in the cache.
+/// The time between two renewals of the OAuth token. Most renewals find it in the cache.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time limit for reading settings that a caller can do without. Some compatible brokers never send them.
+/// The timeout for reading settings that a caller can do without. Some compatible brokers never send them.
 pub(super) const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The preferred size limit, unless the main topic needs more.
@@ -84,13 +88,15 @@ impl<'a> TopicSpec<'a> {
         Self { name, role, partitions }
     }
 
-    /// Returns a topic that stays empty.
+    /// Returns the spec of the empty topic that marks a keyed queue.
     pub(super) fn marker(name: &'a str) -> Self {
         Self { name, role: Role::Main, partitions: 1 }
     }
 }
 
-/// A client, and a thread that renews its token and ends it. The fields are dropped in this order.
+/// An admin client, and the thread that renews its OAuth token and finally drops it, because that blocks.
+///
+/// Keep the order of the fields: `client` must be dropped first, so that the thread has the last reference.
 pub(super) struct Admin {
     client: Arc<Client>,
     _thread: Thread,
@@ -117,10 +123,10 @@ impl Admin {
         self.client.inner().context().outage().map_or(Ok(&self.client), Err)
     }
 
-    /// Creates a topic with the first of the `replications` that the cluster accepts. One for copies gets room for the
-    /// records of a topic with the settings `main`.
+    /// Creates a topic with the first of the `replications` that the cluster accepts. A retry or dead-letter topic gets
+    /// limits that fit the records of the main topic, whose settings are `main`.
     ///
-    /// If the cluster's policy refuses that room, the topic gets lower limits, with a warning.
+    /// If the cluster's policy refuses those limits, the topic gets lower limits, with a warning.
     pub(super) async fn create(
         &self,
         topic: TopicSpec<'_>,
@@ -180,6 +186,7 @@ impl Admin {
         settings.number("consumer.session.timeout.ms")?.try_into().ok().map(Duration::from_millis)
     }
 
+    /// Returns empty settings after any error, because all callers can do without them.
     async fn describe(&self, resource: ResourceSpecifier<'_>, name: &str) -> Settings {
         let described = async {
             let all = self.client()?.describe_configs([&resource], &timeouts()).await;
@@ -241,7 +248,7 @@ fn outcome(results: KafkaResult<Vec<TopicResult>>) -> KafkaResult<()> {
     failed.map_or(Ok(()), |(_, code)| Err(KafkaError::AdminOp(code)))
 }
 
-/// The limits of one attempt to create a topic. `None` stands for the default of the cluster.
+/// The size limit and the retention for one attempt to create a topic. `None` stands for the cluster's default.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Capacity {
     max_bytes: Option<i64>,
@@ -310,6 +317,10 @@ fn retentions(main: &Settings) -> Vec<(Option<i64>, Option<i64>)> {
 }
 
 /// The replication of one attempt to create a topic. `None` stands for the default of the cluster.
+///
+/// By default, Kafka gives a new topic one replica, and confirms a record that only the leader has. A retry or a dead
+/// letter is the only record of its message that a group will still read, so its topic needs no fewer replicas than the
+/// main one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Replication {
     pub(super) factor: Option<i64>,
@@ -339,6 +350,7 @@ impl Replication {
     }
 }
 
+/// The replication of an existing topic.
 #[derive(Clone, Copy)]
 pub(super) struct Replicas {
     /// The number of replicas of the partition with the fewest.

@@ -1,4 +1,8 @@
-//! The methods of [`Broker`].
+//! Implements [`Backend`] and [`Tools`] for Kafka, and so the methods of [`Broker`].
+//!
+//! A queue is a main topic with a retry topic and a dead-letter topic (see `names`). Its backlog is the lag of its
+//! consumer group. The methods here resolve the name, and pass the work on: to `driver` for a source, `publisher` for a
+//! publish, `lifecycle` for creating and deleting, and `browse` for reading records.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -33,14 +37,14 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions, describe};
 
-/// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
+/// The timeout for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
 const COLLISION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Kafka {
     clients: Arc<Clients>,
     consumers: Arc<Consumers>,
     timestamps: Timestamps,
-    /// The names of dead-letter queues that have been compared with the topics.
+    /// The dead-letter queue names that [`Self::warn_of_name_collision`] has already checked.
     compared: Mutex<HashSet<String>>,
     subscriptions: Subscriptions,
 }
@@ -105,9 +109,11 @@ impl Kafka {
         self.compared.lock().insert(queue.into());
     }
 
+    /// Publishes a message. A moved or imported record keeps its timestamp if that is safe, and its partition if it has
+    /// no key.
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if is_dead_letter_queue(queue) {
-            // The rare paths are boxed, because thousands of publishes would each have room for them.
+            // The rare paths are boxed, because they would otherwise enlarge the future of every publish.
             let republish =
                 async { self.republish(View { queue, options: &SourceOptions::default() }, message).await };
             return Box::pin(republish).await;
@@ -127,7 +133,8 @@ impl Kafka {
             .await
     }
 
-    /// Returns a survey with only the numbers, in which all retries are delayed.
+    /// Adds up the lag of the queues. All unfinished retries count as delayed, because only their records show which
+    /// are due.
     async fn count_all(&self, all: &[Topics]) -> Result<Survey> {
         let mut survey = Survey::from(QueueStats::default());
         let mut settled = 0;
@@ -333,7 +340,8 @@ impl Tools for Kafka {
                 let due = self
                     .clients
                     .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
-                // If the user may not read them, all count as due. Otherwise a scaler would strand them.
+                // If the user may not read them, all count as due. Otherwise an autoscaler could stop all consumers
+                // while retries wait.
                 let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
                 survey.stats.ready += due.min(delayed);
                 survey.stats.delayed = Some(delayed.saturating_sub(due));

@@ -1,4 +1,10 @@
-//! Reads a topic without joining its group: browses records, and finds the dead letters that remain.
+//! Reads the records of a topic without joining its group: for browsing, for counts, and for probes of single offsets.
+//!
+//! Nothing here commits. In the main and the retry topic, the group's commit shows which records are finished. In the
+//! dead-letter topic, a dead letter remains until a deletion record with its identity follows, so that topic is read as
+//! a whole.
+//!
+//! [`Reader`] blocks, so call it inside [`Clients::inspect`].
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -27,7 +33,7 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
-/// The time limit for finding out if one batch can be read. Other partitions may wait for the result.
+/// The timeout for finding out if one batch can be read. Other partitions may wait for the result.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The number of offsets in each partition that a count of the due retries reads.
@@ -36,7 +42,7 @@ const MAX_COUNTED: i64 = 2_000;
 /// The offsets of the dead letters that remain in a partition, with the due times of the delayed ones.
 type Remaining = BTreeMap<i64, Option<SystemTime>>;
 
-/// A partition with the offset and the meaning of its next record, or with `None` at its end.
+/// A partition with the offset and the content of its next record, or with `None` at the partition's end.
 type Next = (i32, Option<(i64, Incoming)>);
 
 /// Passes the unfinished messages of a topic to `visitor`.
@@ -177,6 +183,7 @@ impl Reader<'_> {
         Ok(both.map(|((id, all), remaining)| (id, (finished_except(&all, &remaining), all))).collect())
     }
 
+    /// Returns the offsets that the log of each partition has now.
     fn stored(&self) -> Result<ByPartition<Range<i64>>> {
         self.inspector.stored(self.topic, &self.inspector.partitions(self.topic)?)
     }
@@ -198,6 +205,7 @@ impl Reader<'_> {
         Ok(found.into_iter().map(|(id, letters)| (id, letters.into_values().collect())).collect())
     }
 
+    /// Passes the partition, the offset and the content of each record in `ranges` to `visit`, until that breaks.
     fn read(
         &self,
         mut ranges: ByPartition<Range<i64>>,
@@ -220,6 +228,9 @@ impl Reader<'_> {
     }
 
     /// Runs a task with a consumer that reads from `starts`, unless there are none.
+    ///
+    /// Uses the broker's shared consumer, or a temporary one if another task keeps that for long. After an error, the
+    /// consumer is discarded, because its assignment and its position are unknown.
     fn with_consumer(
         &self,
         starts: &[(i32, Offset)],
@@ -253,7 +264,7 @@ impl Reader<'_> {
         self.poll(consumer, REQUEST_TIMEOUT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
     }
 
-    /// Waits for a wanted partition. Other partitions do not extend the wait.
+    /// Waits for the next record or the end of a wanted partition. Other partitions do not extend the wait.
     fn poll(
         &self,
         consumer: &StandaloneConsumer,
@@ -311,6 +322,7 @@ fn unfinished(progress: &Progress) -> ByPartition<Range<i64>> {
         .collect()
 }
 
+/// Returns a checkpoint in which all offsets are finished except the remaining dead letters.
 fn finished_except(all: &Range<i64>, remaining: &Remaining) -> Checkpoint {
     let (mut checkpoint, mut start) = (Checkpoint::at(all.start), all.start);
     for &offset in remaining.keys().chain([&all.end]) {

@@ -1,4 +1,7 @@
 //! Keeps a client for the next call, because hosted clusters limit connections and logins.
+//!
+//! Dropping a librdkafka client blocks, so a background thread owns each cached client. That thread drops it once it
+//! has been unused for [`LINGER`], or was discarded.
 
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
@@ -13,9 +16,10 @@ use crate::error::Result;
 /// The time for which an unused client stays.
 pub(super) const LINGER: Duration = Duration::from_secs(15);
 
-/// A client that is created when it is needed. A thread owns it, because its end blocks.
+/// A client that is created on demand. The lock is held during the creation, so concurrent callers share one client.
 pub(super) struct Cached<C>(Mutex<Option<Slot<C>>>);
 
+/// The current client. Dropping this stops its thread, which drops the client after the calls that still borrow it.
 struct Slot<C> {
     client: Weak<C>,
     used_at: Arc<Mutex<Instant>>,
@@ -35,7 +39,9 @@ impl<C> Default for Cached<C> {
 }
 
 impl<C: Send + Sync + 'static> Cached<C> {
-    /// Returns the client, and creates it if necessary. This blocks. The owner calls `serve`, which waits for a moment.
+    /// Returns the client, and creates it if necessary. Blocks.
+    ///
+    /// The owning thread calls `serve` in a loop, so `serve` must poll or sleep for a short time.
     pub(super) fn get(
         &self,
         threads: &Threads,

@@ -1,12 +1,17 @@
-//! The progress of a group in one partition, and its form in the metadata of a commit. Does no I/O.
+//! Tracks which offsets of a partition a group has finished, and stores that in the metadata of a commit. Does no I/O.
 //!
-//! The metadata of a commit is empty, or `windlass1:<offset>:` and runs of offsets. Each run is an optional number *n* and a
-//! letter. `a` to `z` stand for *n* unfinished offsets (default 1) with 0 to 25 crashes. `A` to `Z` stand for 26 *n* (default
-//! 0) plus 0 to 25 finished ones. Other metadata is ignored.
+//! Kafka commits one offset for each partition, but handlers finish records in any order. So the commit has the first
+//! unfinished offset, and its metadata describes the later ones. The next owner then skips the finished records, and
+//! counts a crash for each that was in flight. The format is stored data, which other releases of windlass must be able
+//! to read.
 //!
-//! If retries wait in the process, `0a` follows, and then three numbers for each: the distance of its record from the offset,
-//! the attempt, and the Unix time in milliseconds at which that is due. Each number ends with `a`. So a reader that knows only
-//! runs finds unfinished offsets without crashes there, which change nothing.
+//! The metadata of a commit is empty, or `windlass1:<offset>:` and runs of offsets. Each run is an optional number *n*
+//! and a letter. `a` to `z` stand for *n* unfinished offsets (default 1) with 0 to 25 crashes. `A` to `Z` stand for 26
+//! *n* (default 0) plus 0 to 25 finished ones. Other metadata is ignored.
+//!
+//! If retries wait in the process, `0a` follows, and then three numbers for each: the distance of its record from the
+//! offset, the attempt, and the Unix time in milliseconds at which that is due. Each number ends with `a`. So a reader
+//! that knows only runs finds unfinished offsets without crashes there, which change nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,11 +23,12 @@ use crate::engine::WaitingRetry;
 /// The longest metadata. By default, a broker accepts 4,096 bytes.
 pub(super) const MAX_METADATA_LEN: usize = 4_000;
 
-/// The length from which no further record starts. The rest is for the header, and for one fetch of 1,000 records.
+/// The metadata length from which no further record is delivered. The rest is for the header, and for one fetch of
+/// 1,000 records.
 const FULL_METADATA_LEN: usize = 2_950;
 
-/// The length from which each record in flight counts as a letter, because it may finish between two unfinished ones.
-/// With fewer gaps, that would only limit the number of workers.
+/// The length from which [`Checkpoint::is_full`] reserves a letter for each record in flight, because it may finish
+/// between two unfinished ones. With fewer gaps, that would only limit the number of workers.
 const FRAGMENTED_METADATA_LEN: usize = 500;
 
 const VERSION: &str = "windlass1";
@@ -46,7 +52,9 @@ enum State {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     offset: i64,
+    /// The states from `offset` on. An offset without an entry is waiting, and has seen no crash.
     above: RangeMap<i64, State>,
+    /// The retries that wait in this process instead of in the retry topic, by the offset of their record.
     retries: BTreeMap<i64, WaitingRetry>,
 }
 
@@ -145,10 +153,7 @@ impl Checkpoint {
             _ => self.above.insert(range, state),
         }
     }
-}
 
-/// Converts to and from text.
-impl Checkpoint {
     /// Reads a commit. Ignores metadata of other programs, and metadata that was written for another offset.
     pub(super) fn read(offset: i64, metadata: &str) -> Self {
         let parse = || {
@@ -217,7 +222,7 @@ impl Checkpoint {
     }
 }
 
-/// Adjacent offsets in the same state. The page of the driver describes the format.
+/// Adjacent offsets in the same state. The top of this file describes the format.
 #[derive(Clone, Copy)]
 struct Run {
     number: Option<i64>,

@@ -1,4 +1,9 @@
 //! Checks the topics and the permissions of a source before it joins its group.
+//!
+//! Kafka has no request that asks for a permission, so the checks send requests that the broker authorizes and then
+//! rejects. Missing access to the main topic or the dead-letter topic fails the open. Without access to the retry
+//! topic, the source opens, its retries wait in the process, and the driver repeats [`check_retries`] from time to
+//! time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +33,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
     `SourceOptions::with_dead_letter_broker`";
 
-/// The errors of the checks for the retries of a queue.
+/// The errors from checking read and write access to a retry topic. Without any, the source can use that topic.
 #[derive(Default)]
 pub(super) struct RetryPermissions {
     pub(super) reading: Vec<Error>,
@@ -40,7 +45,7 @@ impl RetryPermissions {
         self.reading.iter().chain(&self.writing)
     }
 
-    /// Returns the error of a check that has found out nothing.
+    /// Returns an error that leaves the permissions unknown, such as a timeout.
     pub(super) fn unknown(&self) -> Option<Error> {
         self.errors().find(|error| !is_missing(error)).cloned()
     }
@@ -57,7 +62,7 @@ pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused)
 }
 
-/// Returns `None` if the topic for retries or a permission for it is missing. Its source does without them.
+/// Returns `None` if the retry topic or a permission for it is missing. Its source does without them.
 pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if is_missing(&error) => Ok(None),
@@ -67,7 +72,7 @@ pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
 
 /// Returns one error for everything that is missing, so that the user can fix it in one step.
 ///
-/// A source can do without the topic for retries, so the result has its errors.
+/// A source can do without the retry topic, so the result has its errors.
 pub(super) async fn inspect(
     consumers: &Consumers,
     destinations: &Destinations,
@@ -113,6 +118,7 @@ pub(super) async fn inspect(
     Err(first.clone().with_message(text))
 }
 
+/// Joins the distinct messages of the errors.
 fn describe<'a>(errors: impl IntoIterator<Item = &'a Error>) -> String {
     let mut texts: Vec<_> = errors.into_iter().filter_map(Error::message).collect();
     texts.sort_unstable();
@@ -147,7 +153,7 @@ async fn check_reading(clients: &Arc<Clients>, topic: &Topic) -> Vec<Error> {
             return Ok(Vec::from_iter(found.err()));
         }
         let allowed = inspector.check_reading(&topic);
-        // A refused group hides the answer about the topic.
+        // If the group is refused, the reply says nothing about the topic, so that needs its own check.
         let found = match (found, &allowed) {
             (Ok(()), Err(error)) if is_missing(error) => {
                 Reader { inspector, topic: &topic }.check_permission()
@@ -196,7 +202,8 @@ fn probe_write_permission(inspector: Inspector<'_>, topic: &Topic) -> Result<()>
     })
 }
 
-/// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default applies.
+/// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default
+/// applies.
 async fn find_session_timeouts(
     Consumers { clients, members, .. }: &Consumers,
     topics: &Topics,
@@ -263,7 +270,8 @@ async fn check_settings(
     Ok(())
 }
 
-/// Warns if the loss of one broker would take records of `main` along, or if a topic for copies is less safe than `main`.
+/// Warns if the loss of one broker would take records of `main` along, or if a retry or dead-letter topic is less safe
+/// than `main`.
 async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic]) {
     let Some(Replicas { count, brokers: 2.. }) = clients.replicas(main).await else { return };
     if count == 1 {
@@ -290,6 +298,7 @@ fn retention_limit(settings: &Settings, name: &str) -> Option<i64> {
     settings.number(name).filter(|limit| deletes && *limit >= 0)
 }
 
+/// Returns a warning for each setting of a retry or dead-letter topic that can lose or refuse its records.
 fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
     let (age, size) =
         (retention_limit(settings, "retention.ms"), retention_limit(settings, "retention.bytes"));

@@ -1,13 +1,11 @@
-//! The clients that all sources and tools of a broker share.
+//! The librdkafka clients that all sources and tools of a broker share, and the requests about topics, offsets and
+//! groups.
 //!
-//! Hosted clusters limit connections and logins, so a client serves many topics. The state of a topic is a `Feed`.
+//! Hosted clusters limit connections and logins, so each client serves many topics. [`Clients`] owns them. Async code
+//! calls [`Clients::inspect`], which runs a task on a thread of its own, and gives it an [`Inspector`] for its blocking
+//! requests.
 //!
-//! - A **member** joins the group, gives partitions to its feeds, and commits them. It fetches nothing. A topic with several partitions
-//!   has its own member, so that the group balances it.
-//! - A **fetcher** reads the partitions of many feeds, and joins no group. In a member, librdkafka would stop all partitions while one of them
-//!   waits for a handler.
-//! - The **inspector** answers all questions about topics and offsets. With it, the `watcher` finds out which topic an error means, and when a
-//!   group for retries needs a member.
+//! The clients that join groups and fetch for sources are one layer up, in `consumers`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -42,23 +40,26 @@ use crate::error::{Chain, ErrorKind, Escaped, Result};
 /// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
 pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time limit of a request that is not repeated, and the shortest one of a request about a group.
+/// The timeout of a request that is not repeated, and the shortest one of a request about a group.
 const SINGLE_TRY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The time limit for the ids of topics. A commit waits for them.
+/// The timeout for the ids of topics. A commit waits for them.
 const TOPIC_ID_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each client connects at its first use, and all but the two producers end when they are no longer used.
+/// The shared clients. Each connects at its first use, and all but the two producers end when they are no longer used.
 pub(super) struct Clients {
     pub(super) cluster: Arc<Cluster>,
+    /// The producer for new messages.
     pub(super) publisher: Producer,
+    /// The producer for retries and dead letters.
     pub(super) copies: Copies,
+    /// The client behind [`Inspector`].
     pub(super) inspector: Cached<StandaloneConsumer>,
     /// The producer that checks permissions.
     pub(super) prober: Cached<Client>,
     pub(super) readers: Readers,
     pub(super) keyed: KeyedTopics,
-    /// The client, and the task that keeps it for a while.
+    /// The admin client, and the task that keeps it alive for [`LINGER`] after its creation.
     admin: tokio::sync::Mutex<(Weak<Admin>, Option<AbortOnDropHandle<()>>)>,
 }
 
@@ -88,6 +89,10 @@ impl Clients {
     }
 
     /// Returns true if the topic is known to be a keyed queue.
+    ///
+    /// A second, empty topic marks a keyed queue, so that each process that reads it keeps the order. Finding that
+    /// marker needs only `Describe`, and it neither expires nor belongs to a group. Kafka accepts no custom settings on
+    /// a topic, and deletes the commits of an idle group.
     pub(super) async fn is_keyed(&self, topic: &str) -> Result<bool> {
         if self.keyed.0.lock().contains(topic) {
             return Ok(true);
@@ -108,7 +113,8 @@ impl Clients {
         }
     }
 
-    /// Counts the replicas of a topic. Returns `None` if the cluster does not reply at the first try. The callers can do without the result.
+    /// Counts the replicas of a topic. Returns `None` if the cluster does not reply at the first try. The callers can
+    /// do without the result.
     pub(super) async fn replicas(self: &Arc<Self>, topic: &Topic) -> Option<Replicas> {
         let asked = topic.clone();
         let found = self.inspect("read replicas", move |inspector| inspector.once().replicas(&asked)).await;
@@ -144,17 +150,19 @@ impl Clients {
     }
 }
 
-/// The consumer that tasks use in turn.
+/// The consumer with which `browse` reads records. It has one assignment, so tasks take turns.
 #[derive(Default)]
 pub(super) struct Readers {
+    /// Use this only while holding a [`Turn`].
     pub(super) shared: Cached<StandaloneConsumer>,
     taken_at: Mutex<Option<Instant>>,
 }
 
+/// The exclusive right to use the shared consumer, until this is dropped.
 pub(super) struct Turn<'a>(&'a Readers);
 
 impl Readers {
-    /// Returns `None` if another task needs the consumer for long.
+    /// Blocks until the consumer is free. Returns `None` if another task has had it for [`TURN_TIMEOUT`].
     pub(super) fn wait_for_turn(&self) -> Option<Turn<'_>> {
         loop {
             let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
@@ -196,19 +204,23 @@ pub(super) type StandaloneConsumer = BaseConsumer<Context<()>>;
 
 impl ConsumerContext for Context<()> {}
 
-/// The finished and the stored offsets of each partition.
+/// The group's checkpoint in each partition, and the offsets that the partition's log has.
 pub(super) type Progress = ByPartition<(Checkpoint, Range<i64>)>;
 
 /// The offsets of all partitions of a topic. Compaction and transactions leave some without a record.
 #[derive(Clone, Copy)]
 pub(super) struct Offsets {
+    /// The lag of the group.
     pub(super) unfinished: u64,
+    /// The sum of the log end offsets.
     pub(super) written: u64,
-    /// Changes with each commit, and not while the retention deletes unread records.
+    /// A measure of the group's progress. It changes with each commit, but not while retention deletes unread records.
     pub(super) position: u64,
 }
 
-/// The requests of one task. Each is repeated while the cluster elects leaders, unless the task tries [`once`](Self::once).
+/// Sends the requests of one task through the shared client. Each call blocks.
+///
+/// A request is retried while the cluster elects leaders, unless the task has chosen [`once`](Self::once).
 #[derive(Clone, Copy)]
 pub(super) struct Inspector<'a> {
     pub(super) clients: &'a Clients,
@@ -222,7 +234,7 @@ impl<'a> Inspector<'a> {
         Self { clients, operation, stop, repeats: true }
     }
 
-    /// For a thread that serves many topics, and returns to this one later.
+    /// Turns off retries, for a thread that serves many topics and returns to this one later.
     pub(super) fn once(self) -> Self {
         Self { repeats: false, ..self }
     }
@@ -256,7 +268,7 @@ impl<'a> Inspector<'a> {
         })
     }
 
-    /// Lets feeds with different topics [find out](Feed::identify) if these have been created again.
+    /// Passes each [`Feed`] the current id of its topic, so that it notices a recreated one. The topics must differ.
     pub(super) fn identify(&self, feeds: &[&Feed]) -> Result<()> {
         let Some(first) = feeds.first() else { return Ok(()) };
         let names: Vec<_> = feeds.iter().map(|feed| &*feed.topic.name).collect();
@@ -297,6 +309,7 @@ impl<'a> Inspector<'a> {
         self.ask_about(first, |client, timeout| bounds_of_topics(client, &all, Start::Latest, timeout))
     }
 
+    /// Returns the offsets that the log of each partition has now.
     pub(super) fn stored(&self, topic: &Topic, partitions: &[i32]) -> Result<ByPartition<Range<i64>>> {
         let starts = self.bounds(topic, partitions, Start::Earliest)?.into_iter();
         let sides = starts.zip(self.bounds(topic, partitions, Start::Latest)?.into_values());
@@ -439,6 +452,7 @@ impl<'a> Inspector<'a> {
         })
     }
 
+    /// Runs a request with the shared client. `send` gets the timeout for one try.
     pub(super) fn ask<T>(
         &self,
         topic: &Topic,
@@ -517,7 +531,8 @@ fn bounds_of_topics<C: ConsumerContext>(
 
 /// Asks a broker whether partitions are missing, or only have no leader.
 ///
-/// librdkafka reports them as unknown whenever its cache has a leader for none, and does not refresh the cache. This request does.
+/// librdkafka reports them as unknown whenever its cache has a leader for none, and does not refresh the cache. This
+/// request does.
 fn why_no_leader<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     partitions: &[(&str, i32)],

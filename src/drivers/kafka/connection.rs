@@ -1,4 +1,9 @@
-//! Creates clients of librdkafka, and follows the state of their connections. They reconnect by themselves.
+//! Creates librdkafka clients, and tracks whether they are connected.
+//!
+//! librdkafka reconnects by itself, and reports failures only through callbacks and log lines. The [`Context`] of each
+//! client turns those into an "outage": the error that explains why no broker can be used. The thread that polls a
+//! client calls [`Context::probe`] to find out when the outage is over. [`Cluster`] has what all clients of a `Broker`
+//! share.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +38,7 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::tls::{Encryption, Trust};
 use crate::network::url::{Host, invalid};
 
-/// The time limits for the tries of a request. A client reports a refused login only between two tries.
+/// The timeouts for the tries of a request. A client reports a refused login only between two tries.
 const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duration::from_secs(8));
 
 /// The time for which a failed connection explains other errors. librdkafka repeats its report after 30 s.
@@ -62,7 +67,7 @@ pub(super) struct Cluster {
     /// True once a client has connected, which shows that the settings fit the port.
     has_connected: AtomicBool,
     quota_warned_at: Mutex<Option<Instant>>,
-    /// The last change that this broker has made to each topic, and the time by which all brokers know of it.
+    /// The topics that this `Broker` has recently created or deleted, and the time by which all brokers know of that.
     changes: Mutex<HashMap<String, (Change, Instant)>>,
 }
 
@@ -74,9 +79,9 @@ pub(super) enum Change {
 
 impl Cluster {
     pub(super) fn new(mut endpoint: Endpoint) -> Result<Arc<Self>> {
-        // By default, OpenSSL frees its state when the process exits, which crashes the threads of librdkafka that still run.
-        // They use it even without TLS, for random numbers. This call disables the cleanup, unless OpenSSL is already in use.
-        // https://github.com/openssl/openssl/issues/6214
+        // By default, OpenSSL frees its state when the process exits, which crashes the threads of librdkafka that
+        // still run. They use it even without TLS, for random numbers. This call disables the cleanup, unless OpenSSL
+        // is already in use. https://github.com/openssl/openssl/issues/6214
         openssl_sys::init();
         let extensions = endpoint.url.take(EXTENSIONS).unwrap_or_default();
         let options = Options::take(&mut endpoint)?;
@@ -121,7 +126,7 @@ impl Cluster {
         error.with_message(details + &cause)
     }
 
-    /// Notes that this broker has created or deleted a topic.
+    /// Notes that this `Broker` has created or deleted a topic.
     pub(super) fn note_topic(&self, topic: &str, change: Change) {
         let (mut changes, now) = (self.changes.lock(), SystemClock.now());
         changes.retain(|_, (_, until)| now < *until);
@@ -136,7 +141,8 @@ impl Cluster {
             .is_some_and(|(last, until)| *last == change && SystemClock.now() < *until)
     }
 
-    /// Returns the error for a failed request. A [new](Self::is_recent) topic is not missing, so the request can be repeated.
+    /// Returns the error for a failed request. A [new](Self::is_recent) topic is not missing, so the request can be
+    /// repeated.
     pub(super) fn failed(&self, request: Request<'_>, cause: KafkaError) -> Error {
         match request.failed(cause) {
             error
@@ -233,6 +239,7 @@ impl<C: ClientContext> HasClient<C> for AdminClient<C> {
 
 /// The callbacks of a client. They run while it is polled.
 pub(super) struct Context<T: Send + Sync> {
+    /// The state that one kind of client needs in its callbacks.
     pub(super) inner: T,
     pub(super) cluster: Arc<Cluster>,
     pub(super) signals: Signals,
@@ -240,20 +247,24 @@ pub(super) struct Context<T: Send + Sync> {
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
+    /// The modification times of the certificate files when the client was created.
     certificate_versions: Vec<Option<SystemTime>>,
     /// The client of this context, because rdkafka does not pass it when it asks for a token.
     client: OnceLock<Weak<dyn HasClient<Self>>>,
 }
 
+/// The connection state of one client. A successful probe resets it.
 #[derive(Default)]
 struct Connection {
     /// The last failure of a single broker.
     failure: Option<Error>,
+    /// True if the next probe must fetch the credentials again.
     is_login_refused: bool,
     failed_probes: u32,
     outage_since: Option<Instant>,
     /// The time at which the last connection has ended, until that turns out to be harmless or an outage.
     closed_at: Option<Instant>,
+    /// Set while the client counts as connected. Reports the loss of the connection to the [`Dialer`].
     watch: Option<Watch>,
 }
 
@@ -326,7 +337,7 @@ impl<T: Send + Sync> Context<T> {
 
     /// Returns true if the client has replaced its last connection.
     fn reconnect(&self, client: &Client<Self>, topic: Option<&str>, closed_at: Instant) -> bool {
-        // The list of all topics could have megabytes. A refusal is a reply, too.
+        // The list of all topics could have megabytes. A refusal also shows that a broker is reachable.
         let topic = topic.unwrap_or("__consumer_offsets");
         let is_connected = client.fetch_metadata(Some(topic), RECONNECT_TIMEOUT / 3).is_ok();
         if is_connected {
@@ -472,7 +483,10 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     }
 }
 
-/// Repeats a request while the cluster elects leaders, limits logins or does not answer. Each try gets its time limit.
+/// Retries a request for up to [`REQUEST_TIMEOUT`] while the cluster elects leaders, limits logins or does not reply.
+/// Blocks.
+///
+/// `request` gets the timeout for one try.
 pub(super) fn retry_request<T>(
     stop: &CancellationToken,
     mut request: impl FnMut(Duration) -> Result<T>,

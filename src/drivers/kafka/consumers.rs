@@ -1,4 +1,16 @@
-//! A feed, together with the clients that serve it.
+//! Starts and stops the consumption of topics for the sources of a broker.
+//!
+//! The state of one consumed topic is a [`Feed`]. Three kinds of threads work on it, and each serves many feeds,
+//! because hosted clusters limit connections and logins:
+//!
+//! - A [`Member`] joins the group, gives the assigned partitions to its feeds, and commits them. It fetches nothing. A
+//!   topic with several partitions has its own member, so that the group balances it.
+//! - A [`Fetcher`] reads the partitions of many feeds, and joins no group. In a member, librdkafka would stop all
+//!   partitions while one of them waits for a handler.
+//! - The [`Watcher`] finds out which topic an error is about, and when a retry topic needs a member.
+//!
+//! A [`TopicConsumer`] attaches a feed to all three. A [`RetryConsumer`] runs one for a retry topic while that has
+//! retries.
 
 mod watcher;
 
@@ -27,16 +39,16 @@ use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
-/// The time limit for the commit before a delivery.
+/// The longest wait for the commit that marks records as in flight before they are delivered.
 const DELIVERY_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time limit for a flush. It can need two commits: the one in flight, and its own.
+/// The timeout for a flush. It can need two commits: the one in flight, and its own.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The time for which the last source of a member waits for its commit before it ends the member.
 const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the last commit and the leave of a member. The engine gives up after 7 s.
+/// The timeout for the last commit and the leave of a member. The engine gives up after 7 s.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(6_500);
 
 /// The time without a retry after which a source leaves the group. A join takes some seconds.
@@ -58,12 +70,15 @@ impl Consumers {
     }
 }
 
+/// A feed, and the threads that serve it. It keeps them alive.
+///
 /// Dropping this closes the feed. Its member then commits, and gives up its partitions.
 pub(super) struct TopicConsumer {
     pub(super) feed: Arc<Feed>,
     pub(super) member: Arc<Member>,
     fetcher: Arc<Fetcher>,
     _watcher: Arc<Watcher>,
+    /// Keeps `close` and `drop` from both detaching the feed, which would end a member that other feeds still use.
     is_detached: AtomicBool,
 }
 
@@ -86,7 +101,8 @@ impl TopicConsumer {
         self.feed.fault().map_or(Ok(()), |error| Err(error.with_transient(true)))
     }
 
-    /// Adds records that may start to `fetched`. Returns the commit that must come before their start, if one must.
+    /// Adds deliverable records to `fetched`. If this returns a commit, await it before delivering them, so that the
+    /// next owner can count a crash that they cause.
     pub(super) fn take(
         &self,
         budget: &mut Budget,
@@ -175,6 +191,11 @@ impl Drop for TopicConsumer {
     }
 }
 
+/// Reads the retry topic of a queue, but only while it has retries, because each group needs its own client.
+///
+/// Kafka forgets the offsets of a group without members, and would then deliver all old retries again. A commit from
+/// outside does not delay that for a group that has had members. So the offsets also go to a [backup
+/// group](Topic::backup), which never has a member.
 pub(super) struct RetryConsumer {
     pub(super) topic: Topic,
     main: Topic,
@@ -182,18 +203,21 @@ pub(super) struct RetryConsumer {
     destinations: Arc<Destinations>,
     arrived: Arc<Notify>,
     state: Mutex<State>,
-    /// The reason why the watcher cannot look at the topic.
+    /// The reason why the watcher cannot describe the topic.
     fault: Mutex<Option<Error>>,
     _watcher: Arc<Watcher>,
 }
 
 enum State {
+    /// Not in the group. A new retry, from this process or found by the watcher, makes it join.
     Idle,
     Consuming(Arc<TopicConsumer>),
+    /// Final.
     Closed,
 }
 
 impl RetryConsumer {
+    /// Creates an idle consumer, and registers it with the watcher. `topic` is the retry topic of `main`.
     pub(super) fn watch(
         consumers: &Arc<Consumers>,
         [main, topic]: [&Topic; 2],
@@ -308,7 +332,7 @@ impl RetryConsumer {
                     self.join();
                 }
             })?;
-        // A source that has joined looks again at the same interval.
+        // A source that has joined checks again at the same interval.
         known.renew_at = (!is_needed || consumer.is_some()).then(|| after(now, RENEWAL_INTERVAL));
         match consumer {
             _ if is_needed => self.join(),
@@ -318,7 +342,8 @@ impl RetryConsumer {
         Ok(())
     }
 
-    /// Renews the backup. Returns false if the group needs members.
+    /// Copies the group's offsets to the backup group. Returns false if the group needs a member, because retries are
+    /// unfinished or the backup group is forbidden.
     fn back_up(&self, inspector: Inspector<'_>, ends: &ByPartition<i64>) -> Result<bool> {
         let used: Vec<_> = ends.iter().filter(|(_, end)| **end > 0).map(|(id, _)| *id).collect();
         let (topic, backup) = (&self.topic, self.topic.backup());
@@ -339,6 +364,7 @@ impl RetryConsumer {
         }
     }
 
+    /// Leaves the group, unless a retry is unfinished or uncommitted.
     fn leave(&self, consumer: &TopicConsumer) {
         let mut state = self.state.lock();
         if matches!(*state, State::Consuming(_)) && consumer.feed.close_if_idle() {

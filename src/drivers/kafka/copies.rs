@@ -1,4 +1,7 @@
-//! Writes retries and dead letters.
+//! Writes "copies", the records that windlass itself stores: retries and dead letters.
+//!
+//! They have their own producer, with other settings than new messages. This file chooses the partition, `destinations`
+//! chooses the topic, and `message` defines the record.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,19 +17,23 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 use crate::message::Message;
 
-/// The time limit for a copy. The engine gives up after 10 s.
+/// The timeout for a copy. The engine gives up after 10 s.
 const TIMEOUT: Duration = Duration::from_secs(9);
 
+/// The longest delay of a retry. A new retry topic normally keeps its records for longer (see `admin`).
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(7 * 86_400);
 
-/// The longest delay of each class except the last, in seconds and without jitter.
+/// Retries are grouped into classes by their delay. This has the longest delay of each class except the last, in
+/// seconds and without jitter.
 ///
-/// A source reads only so far past records that are not due. So each class has its own partitions.
+/// A source buffers only a limited amount of records that are not due. So each class has its own partitions, and a
+/// short delay never waits behind many long ones.
 const CLASS_LIMITS: [u64; 7] = [1, 4, 15, 60, 300, 1_800, 14_400];
 pub(super) const CLASSES: i32 = CLASS_LIMITS.len() as i32 + 1;
 
 pub(super) struct Copies {
     pub(super) producer: Producer,
+    /// Spreads the retries of a class over its partitions, round robin.
     turn: AtomicU32,
 }
 
@@ -51,6 +58,7 @@ impl Copies {
         self.producer.send(&topic.name, topic.role, &Outgoing::copy(message, topic, due)?, choose).await
     }
 
+    /// Deletes a dead letter, by writing a deletion record with its identity to its partition.
     pub(super) async fn delete(&self, topic: &Topic, partition: i32, identity: Uuid) -> Result<()> {
         self.producer.send(&topic.name, topic.role, &Outgoing::deletion(identity), |_| Some(partition)).await
     }

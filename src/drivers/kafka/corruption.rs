@@ -1,7 +1,11 @@
 //! Stops a partition at a record batch that fails its checksum or cannot be decompressed.
 //!
-//! librdkafka reports such a batch and reads on, in version 2.16 from a wrong place. The error that rdkafka passes on names
-//! neither the partition nor the end of the batch, so a [`Reader`] looks for both. Each function here blocks.
+//! librdkafka reports such a batch and reads on, in version 2.16 from a wrong place. The error that rdkafka passes on
+//! names neither the partition nor the end of the batch, so a [`Reader`] searches for both. Each function here blocks.
+//!
+//! The fetcher calls [`locate`] after such an error, and then skips the partition. The watcher calls [`recheck`] until
+//! the batch can be read. Both keep their result in the [`Feed`], the state of the consumed topic, from which the
+//! driver warns the user.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use crate::error::Result;
 /// The time between two reads of a corrupt batch. Another replica may have become the leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A partition, with the offset of its next record.
+/// A snapshot of an assigned partition, with the offset of its next record, so that no lock is held during a read.
 struct Cursor<'a> {
     feed: &'a Feed,
     ownership: Arc<Ownership>,
@@ -30,6 +34,7 @@ impl Cursor<'_> {
         Reader { inspector, topic: &self.feed.topic }.bad_batch_at(self.ownership.partition, offset)
     }
 
+    /// Stores the result, unless the partition was reassigned since the snapshot.
     fn set(&self, corruption: Option<Corruption>) {
         if let Some(partition) = self.feed.assignment().partitions.get_mut(&self.ownership.partition)
             && Arc::ptr_eq(&partition.ownership, &self.ownership)
@@ -38,7 +43,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// Finds the first offset at which a read does not begin with this batch.
+    /// Finds the first offset at which a read does not begin with this batch, by binary search.
     fn end_of(&self, inspector: Inspector<'_>, batch: &BadBatch) -> Result<i64> {
         let ends = inspector.bounds(&self.feed.topic, &[self.ownership.partition], Start::Latest)?;
         let mut inside = self.position.max(batch.offset);

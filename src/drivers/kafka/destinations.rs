@@ -1,4 +1,7 @@
 //! Stores the retries and the dead letters of one queue, in the places that its source may use.
+//!
+//! Kafka cannot delay or move a record. So the driver first stores a copy through [`Destinations::store`], and only
+//! then marks the offset of the original as finished. In the other order, a crash would lose the message.
 
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
@@ -17,14 +20,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, Destination, SourceOptions};
 
-/// The time limit for a dead letter on another broker. The engine gives up on a whole batch after 10 s.
+/// The timeout for a dead letter on another broker. The engine gives up on a whole batch after 10 s.
 const OTHER_BROKER_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The places for the copies of one queue. For a source on a dead-letter queue, retries go back to the dead-letter
+/// topic.
 pub(super) struct Destinations {
     /// The name of the queue, which can be one of several that a source reads.
     queue: String,
     pub(super) topics: Topics,
-    /// The queue that replaces the topic for dead letters.
+    /// The queue that replaces the dead-letter topic.
     pub(super) external: Option<ExternalQueue>,
     /// True if the source discards its dead letters, so that their topic need not exist.
     discards: bool,
@@ -34,6 +39,7 @@ pub(super) struct Destinations {
     on_retry: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The longest time for which a retry can safely wait in its topic.
     longest_delay: Mutex<Duration>,
+    /// Limits the warning about a shortened delay to one.
     shortened_delay: Once,
 }
 
@@ -89,6 +95,7 @@ impl Destinations {
         self.external.is_none() && !self.discards
     }
 
+    /// Returns the place of the dead letters, as logs and results name it.
     pub(super) fn of_dead_letters(&self) -> Destination {
         match &self.external {
             Some(ExternalQueue { broker, queue }) => {
@@ -99,6 +106,9 @@ impl Destinations {
     }
 
     /// Writes the records that must be stored before a delivery is finished.
+    ///
+    /// `dead_letter` has the partition and the identity of a record that was read from a dead-letter topic. That topic
+    /// has no commits, so a deletion record finishes it, after any copy is stored.
     pub(super) async fn store(
         &self,
         copies: &Copies,
@@ -119,7 +129,7 @@ impl Destinations {
         }
     }
 
-    /// Returns `Refused` if the engine must keep the retry.
+    /// Returns `Refused` if the retry topic cannot be used, so that the engine must keep the retry in the process.
     async fn retry(&self, copies: &Copies, message: &Message, delay: Duration) -> Result<()> {
         let topic @ Topic { role, .. } = self.topics.retries();
         let refusal = self.refusal.lock().clone();

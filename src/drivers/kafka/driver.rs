@@ -1,4 +1,8 @@
-//! Fetches and settles for the queues of a source.
+//! Implements [`Driver`]: fetches and settles for the queues of one source, and words the warnings about them.
+//!
+//! A source reads one queue, a list, or a pattern ([`SourceQueues`]). Each [`SourceQueue`] has a main topic and a retry
+//! topic. Background threads (see `consumers`) fill a [`Feed`] with the records of each topic, and commit its progress.
+//! So a fetch takes records from memory, and an ack only changes memory until the next commit.
 
 use std::collections::BTreeSet;
 use std::iter::{empty, once, repeat_n};
@@ -54,6 +58,7 @@ pub(super) struct KafkaDriver {
     fetched_at: Mutex<Instant>,
     /// Decides which topic is asked first, so that none holds up the others.
     turn: AtomicUsize,
+    /// The prefetch limits that the partitions must share, if the consumer has asked for that.
     limits: Mutex<Option<PartitionLimits>>,
     /// True if records may wait for room in the share of their partition.
     awaits_room: AtomicBool,
@@ -76,7 +81,7 @@ impl KafkaDriver {
         })
     }
 
-    /// Returns `None` if no partition can hold up another.
+    /// Divides the prefetch among the partitions for one fetch. Returns `None` if no partition can hold up another.
     fn shares(&self, topic_consumers: &[Arc<TopicConsumer>]) -> Option<Shares> {
         let limits = (*self.limits.lock())?;
         // The partitions of other members count, too, because a rebalance can bring them while the pool is full.
@@ -95,6 +100,7 @@ impl KafkaDriver {
         Some(shares)
     }
 
+    /// Wakes the engine's wait if a partition has used up its share, because there may be room again.
     fn announce_room(&self) {
         if self.awaits_room.load(Ordering::SeqCst) {
             self.queues.arrived.notify_one();
@@ -260,6 +266,7 @@ fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
     results
 }
 
+/// The queues of one source. With a pattern, they follow the topics of the cluster.
 pub(super) struct SourceQueues {
     pub(super) consumers: Arc<Consumers>,
     /// Wakes the driver when a fetch may find something.
@@ -270,6 +277,7 @@ pub(super) struct SourceQueues {
     pub(super) is_keyed: bool,
     selection: Selection,
     options: SourceOptions,
+    /// Replaced as a whole, so that callers can iterate over a snapshot without the lock.
     all: Mutex<Arc<[Arc<SourceQueue>]>>,
     refreshed_at: Mutex<Instant>,
 }
@@ -346,7 +354,8 @@ impl SourceQueues {
         self.all().iter().flat_map(|queue| queue.topic_consumers()).collect()
     }
 
-    /// Returns an error if no queue works. It would pause the others, so the next look reports a fault of only some.
+    /// Returns an error if no queue works, or if one has a permanent error. An error would pause the working queues,
+    /// too, so the periodic check reports a transient fault of only some.
     pub(super) fn health(&self) -> Result<()> {
         let queues = self.all();
         let mut errors: Vec<_> = queues.iter().filter_map(|queue| queue.health().err()).collect();
@@ -372,6 +381,7 @@ impl SourceQueues {
         stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).try_collect().await
     }
 
+    /// Starts the topics that newly match the pattern, and drops those that were deleted.
     async fn follow_pattern(&self) -> Result<()> {
         let mut new =
             self.consumers.patterns.select(&self.consumers.clients, &self.selection, &self.options).await?;
@@ -492,6 +502,7 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     Ok(0)
 }
 
+/// One queue of a source: its main topic, and its retries.
 pub(super) struct SourceQueue {
     pub(super) name: String,
     pub(super) is_keyed: bool,
@@ -556,6 +567,8 @@ impl SourceQueue {
         self.adopt(permissions)
     }
 
+    /// Applies the result of checking the retry topic: starts to watch it if it may be read, and notes if it may be
+    /// written.
     fn adopt(&self, permissions: RetryPermissions) -> Result<()> {
         let destinations = self.destinations();
         // Retries of other processes are read even without the permission to write.
@@ -586,7 +599,8 @@ impl SourceQueue {
 
 /// Returns the warnings. If the source `is_quiet`, records that it cannot get also count as a stall.
 ///
-/// While other partitions deliver, its consumer would change between a stall and work every few seconds.
+/// Otherwise they are only warnings, because the status would flip between stalled and working while other partitions
+/// deliver.
 pub(super) fn findings(queues: &SourceQueues, is_quiet: bool) -> Findings {
     let (mut findings, all, topic_consumers) = (Findings::default(), queues.all(), queues.topic_consumers());
     let about_partitions = |cause: &str, find: fn(&Feed) -> Vec<i32>| {
@@ -650,7 +664,7 @@ pub(super) fn findings(queues: &SourceQueues, is_quiet: bool) -> Findings {
     {
         findings.warn("delays", text);
     }
-    // These findings need no request, so the next look can come in a few seconds.
+    // These findings need no request, so the next check can come in a few seconds.
     findings.is_provisional = true;
     findings
 }

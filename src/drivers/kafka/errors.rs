@@ -1,4 +1,9 @@
 //! Maps the errors of librdkafka to kinds and fixes.
+//!
+//! [`Request::failed`] maps the error of a request by its code. [`of_connection`] maps the errors of a client's
+//! callback, whose codes are too coarse, so it also matches librdkafka's texts. Check those when librdkafka is updated.
+//! Callers act on the kind: `NotFound` and `Refused` mean that a topic or a permission is missing, and transient errors
+//! are retried.
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
@@ -18,7 +23,7 @@ const QUOTA_PHRASES: [&str; 5] =
 const QUOTA: &str = "the broker's quota for new connections was exceeded; raise that quota, or start fewer \
     processes at the same time";
 
-/// The same for any other refusal of a login.
+/// Replaces the broker's text for any other refused login. [`of_expired_token`] recognizes such an error by this text.
 const WRONG_LOGIN: &str = "check the credentials";
 
 /// The subject of a request, for its errors.
@@ -244,7 +249,8 @@ pub(super) fn of_start(error: Error) -> Error {
     }
 }
 
-/// Returns a transient error. A port with another protocol closes a connection just as a broker that stops.
+/// Returns a transient error, with a hint if the port may expect TLS or SASL. It cannot be permanent, because a port
+/// with another protocol closes a connection just as a stopping broker does.
 pub(super) fn disconnected(reason: &str) -> Error {
     let has = |words| reason.contains(words);
     let is_turned_away = has("/bootstrap: Disconnected");

@@ -1,7 +1,10 @@
-//! The state of one topic that a source reads. Does no I/O.
+//! The state of one topic that a source consumes, called a feed: its assigned partitions, with their records and
+//! progress.
 //!
-//! A [member](super::member) of the group adds and removes its partitions, and commits them. A [fetcher](super::fetcher)
-//! fills them with records, and the driver takes those. Each of them serves other feeds, too.
+//! Does no I/O. A [member](super::member) of the group adds and removes the partitions, and commits them. A
+//! [fetcher](super::fetcher) fills them with records, and the driver takes and settles those. The watcher in
+//! [`consumers`](super::consumers) checks the topic after an error. Each of them runs on its own thread or task, and
+//! serves other feeds, too.
 
 mod assignment;
 mod partition;
@@ -30,7 +33,10 @@ use crate::error::{Error, ErrorKind, Result};
 pub(super) use assignment::Shares;
 pub(super) use partition::{Budget, Corruption, Flow, Ownership, Partition, Polled, Token};
 
-/// Lock the `assignment` before any other field.
+/// One consumed topic.
+///
+/// Lock `assignment` before any other field. `is_closed` changes only under that lock, so a closed feed gets no new
+/// partition.
 pub(super) struct Feed {
     pub(super) topic: Topic,
     pub(super) destinations: Arc<Destinations>,
@@ -40,23 +46,25 @@ pub(super) struct Feed {
     pub(super) skipped_partitions: AtomicI32,
     /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
     pub(super) skips_retries: AtomicBool,
-    /// True if a client has reported an error that may be about this topic. The [watcher](super::consumers::watcher) finds out.
+    /// True if a client has reported an error that may be about this topic. The watcher then checks the topic.
     pub(super) needs_check: AtomicBool,
     /// The partitions whose records Kafka does not deliver, as the watcher has last found them.
     pub(super) stalled_partitions: Mutex<Vec<i32>>,
     assignment: Mutex<Assignment>,
     /// The reason why the topic cannot be read.
     fault: Mutex<Option<Error>>,
-    /// The number of faults that have ended, and of new ids. A client remembers both until it asks for the topic again.
+    /// Counts the faults that have ended, and the times that the topic was recreated. A client caches both, so the
+    /// fetcher and the member compare this number to know when to ask for the topic again.
     recoveries: AtomicU32,
     identity: Mutex<Identity>,
     is_closed: AtomicBool,
+    /// True if a partition was removed after the close without its progress being committed.
     has_missed_last_commit: AtomicBool,
     /// Wakes the driver when a fetch may find something.
     arrived: Arc<Notify>,
 }
 
-/// The difference between a topic and earlier ones with its name.
+/// What tells a topic from earlier ones with the same name, so that their commits do not skip its records.
 #[derive(Default)]
 struct Identity {
     /// The ids that the topic has had, with the present one last.
@@ -170,6 +178,7 @@ impl Feed {
         self.wake_driver();
     }
 
+    /// Restarts a partition whose log has lost the offsets from `end` on.
     pub(super) fn truncate(&self, id: i32, end: i64) {
         if let Some(partition) = self.assignment().partitions.get_mut(&id) {
             partition.truncate(end);
@@ -290,11 +299,13 @@ impl Feed {
         }
     }
 
-    /// Returns true if the commit of one of these partitions may be from this member, and so for an earlier topic.
+    /// Returns true if this member has lost one of these partitions, so that their commit may be its own, for an
+    /// earlier topic.
     pub(super) fn has_owned(&self, partitions: &[i32]) -> bool {
         partitions.iter().any(|id| self.identity.lock().sent_before_loss.contains_key(id))
     }
 
+    /// Notes that the topic can be read again.
     pub(super) fn recover(&self) {
         if self.fault.lock().take().is_some() {
             self.recoveries.fetch_add(1, SeqCst);

@@ -1,4 +1,7 @@
-//! Fetches the records of several feeds with one client.
+//! Fetches the records of several topics with one client, on one thread.
+//!
+//! The state of each consumed topic is a [`Feed`], to which the group member adds the assigned partitions. The fetcher
+//! makes its client follow those, and pushes the polled records into the feed, where the driver takes them.
 //!
 //! This client joins no group, because librdkafka stops all partitions of a member while any of them moves.
 
@@ -29,7 +32,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 /// The size of the records that are passed to the driver at once.
 const BATCH: usize = 256 << 10;
 
-/// The time between two reviews, and that before a client is replaced after an error.
+/// The time between two checks of the connection and the positions, and the pause before a failed client is replaced.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
@@ -46,11 +49,13 @@ pub(super) struct Fetcher {
     thread: Thread,
 }
 
+/// The state that the thread shares with the sources.
 struct Shared {
     /// The first topic. librdkafka asks for a group, so the client has that of this topic.
     main: Topic,
     /// No two open feeds have the same topic, because a client has one position in each partition.
     feeds: Mutex<Vec<Arc<Feed>>>,
+    /// The reason why no records arrive.
     failure: Mutex<Option<Error>>,
 }
 
@@ -138,16 +143,19 @@ fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     }
 }
 
-/// A feed, as one client sees it.
+/// The state that one client has for a feed.
 struct FetchedTopic {
     feed: Arc<Feed>,
     /// The partitions that the client fetches.
     assigned: Vec<Arc<Ownership>>,
+    /// The records of the current poll, until they are pushed into the feed.
     polled: Vec<Polled>,
     block: Block,
+    /// The feed's count when this client started on it. If that changes, the client is replaced.
     recoveries: u32,
 }
 
+/// The life of one client.
 struct Session<'a> {
     consumer: &'a StandaloneConsumer,
     inspector: Inspector<'a>,
@@ -205,7 +213,7 @@ impl Session<'_> {
         let consumer = self.consumer;
         let mut feeds = self.shared.feeds.lock();
         feeds.retain(|feed| !feed.is_closed());
-        // A closed feed makes way for the next one with its topic below.
+        // A closed feed is removed from `topics` below, so that the next round can add a new one for its topic.
         let new = feeds.iter().filter(|feed| !self.topics.contains_key(&feed.topic.name));
         let new: Vec<_> = new.cloned().collect();
         drop(feeds);
@@ -300,6 +308,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Stops the partition that has a corrupt batch. Returns an error if the batch is intact when it is read again.
     fn stop_at(&self, batch: &BadBatch) -> Result<()> {
         let feeds = self.topics.values().map(|served| &*served.feed);
         if corruption::locate(self.inspector, feeds, batch)? {
@@ -313,6 +322,7 @@ impl Session<'_> {
         Err(Error::new(ErrorKind::Other, "receive").with_message(text))
     }
 
+    /// Handles the error of a poll. Returns an error if the client must be replaced.
     fn note(&self, cause: KafkaError) -> Result<()> {
         let request = Request::read("receive", &self.shared.main);
         if let Some((code, _)) = self.consumer.client().fatal_error() {
@@ -326,7 +336,7 @@ impl Session<'_> {
             (Some(Code::TopicAuthorizationFailed), _) | (_, ErrorKind::NotFound) => {
                 self.topics.values().for_each(|served| served.feed.needs_check.store(true, SeqCst));
             }
-            // The review reports it if no other broker answers.
+            // `check_connection` reports it if no other broker replies.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
                 let (group, cause) = (&self.shared.main.group, code.unwrap_or(Code::Unknown));
@@ -365,6 +375,7 @@ impl FetchedTopic {
         consumer.resume(&revoked)
     }
 
+    /// Assigns the new partitions at their positions, and applies the feed's pauses.
     fn follow(&mut self, consumer: &StandaloneConsumer, is_drained: bool) -> KafkaResult<()> {
         let (topic, mut starts) = (&self.feed.topic, Vec::new());
         let mut assignment = self.feed.assignment();

@@ -1,4 +1,8 @@
 //! Creates and deletes the topics behind a queue.
+//!
+//! A queue has a main topic, a retry topic and a dead-letter topic (see `names`), and a marker topic if it is keyed.
+//! `admin` sends the requests for each. Brokers learn of a change after the controller has confirmed it, so each step
+//! waits until one has.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,7 +38,8 @@ impl Lifecycle<'_> {
         &self.clients.cluster.options.names
     }
 
-    /// Returns the topics of a queue. A program without a group only publishes, and needs none for copies.
+    /// Returns the topics of a queue. A program without a group only publishes, and needs no retry or dead-letter
+    /// topic.
     pub(super) fn managed_topics(&self, queue: &str) -> Result<Vec<(String, Role)>> {
         let mut options = SourceOptions::default();
         if queue.contains('@') {
@@ -51,6 +56,7 @@ impl Lifecycle<'_> {
             .collect())
     }
 
+    /// Asks a broker whether a topic exists. Both producers forget what they have cached about it.
     async fn exists(&self, topic: &str, role: Role) -> Result<bool> {
         self.clients.copies.producer.forget(topic);
         match self.clients.publisher.look_up(topic, role).await {
@@ -72,6 +78,7 @@ impl Lifecycle<'_> {
             .ok_or_else(|| Error::new(ErrorKind::Timeout, "change topics").with_context("topic", topic))?
     }
 
+    /// Creates the missing topics of a queue, and leaves the existing ones as they are.
     pub(super) async fn create(&self, queue: &str) -> Result<()> {
         let mut missing = Vec::new();
         for (topic, role) in self.managed_topics(queue)? {
@@ -112,7 +119,8 @@ impl Lifecycle<'_> {
         Ok(within(&SystemClock, SETTINGS_TIMEOUT, admin.broker_settings(id)).await.unwrap_or_default())
     }
 
-    /// Creates a queue with its [marker](super::clients). The marker comes first, so that no source finds a new topic without it.
+    /// Creates a queue with its [marker topic](Clients::is_keyed). The marker comes first, so that no source finds a
+    /// new topic without it.
     pub(super) async fn create_keyed(&self, queue: &str) -> Result<()> {
         let topic = topic_of(queue)?;
         let refusal = match self.create_marker(&marker_of(topic)).await {
@@ -152,6 +160,7 @@ impl Lifecycle<'_> {
         Ok((exists == Some(true)).then_some(marker))
     }
 
+    /// Deletes the topics of a queue. The dead-letter topic stays, unless `queue` names it.
     pub(super) async fn delete(&self, queue: &str) -> Result<()> {
         let mut topics = self.managed_topics(queue)?;
         topics.retain(|(_, role)| match role {
@@ -178,6 +187,8 @@ impl Lifecycle<'_> {
 }
 
 /// Returns an error if a group other than that of the URL has unread records in a topic, or if that is unknown.
+///
+/// Kafka records neither who owns a topic nor who reads it, so this asks each group of the cluster.
 pub(super) async fn check_deletion(clients: &Arc<Clients>, name: &str, role: Role) -> Result<()> {
     let own = clients.cluster.options.names.group.clone();
     // The client needs some group, although it joins none.
@@ -197,7 +208,7 @@ pub(super) async fn check_deletion(clients: &Arc<Clients>, name: &str, role: Rol
     Err(Error::new(ErrorKind::Unsupported, OPERATION).with_message(text))
 }
 
-/// Returns the first such group, with the number of its unread records.
+/// Returns the first group other than `own` that has unread records, with the number of its unread records.
 fn find_reader(inspector: Inspector<'_>, topic: &Topic, own: Option<&str>) -> Result<Option<(String, u64)>> {
     let partitions = inspector.partitions(topic)?;
     let stored = inspector.stored(topic, &partitions)?;

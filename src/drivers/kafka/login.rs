@@ -1,4 +1,7 @@
-//! Gets passwords and tokens for the threads of clients. Each call blocks.
+//! Gets SASL passwords and OAuth tokens for the threads of librdkafka clients.
+//!
+//! The user's credentials function is async, so it runs on the Tokio runtime while the calling thread blocks. Never
+//! call into this file from an async task.
 
 use std::ffi::CString;
 use std::ops::Range;
@@ -20,7 +23,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::connection::Credentials;
 use crate::network::url::{invalid, wrong_value};
 
-/// The time limit for the runtime. The credentials function has a shorter one.
+/// The longest wait for the Tokio runtime to run the credentials function, which has a shorter timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The assumed lifetime of a token that is no JWT.
@@ -32,13 +35,15 @@ const CLIENT_LIFETIME: Duration = Duration::from_secs(30);
 /// The parameter with the SASL extensions. librdkafka reads it only for its own OIDC client.
 pub(super) const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 
+/// The credentials that all clients of a broker share. No lock is held while the credentials function runs.
 pub(super) struct Login {
     endpoint: Arc<Endpoint>,
     runtime: Handle,
     extensions: Vec<CString>,
     /// The token that all clients share.
     token: Mutex<Option<Token>>,
-    /// The time in which a token has expired, and a client may still use it.
+    /// The period in which a client may still log in with a token that has expired. A refusal in it counts as
+    /// transient.
     overdue: Mutex<Option<Range<SystemTime>>>,
 }
 
@@ -102,10 +107,12 @@ impl Login {
         self.overdue.lock().as_ref().is_some_and(|overdue| overdue.contains(&SystemClock.wall()))
     }
 
+    /// Makes the next call get a new token, after a broker has refused this one.
     pub(super) fn forget_token(&self) {
         *self.token.lock() = None;
     }
 
+    /// Returns the cached token, or a new one if that is due. If the renewal fails, an unexpired token is still used.
     fn valid_token(&self) -> Result<Token> {
         let (mut cached, now) = (self.token.lock(), SystemClock.wall());
         let last = cached.clone().filter(|token| now < token.expires_at);

@@ -1,7 +1,8 @@
-//! A member of a consumer group. It gets the partitions of one or more feeds, and commits them. It fetches no records.
+//! The members of consumer groups. A member gets partitions for its topics, and commits them. It fetches no records.
 //!
-//! One thread polls (`session`, `rebalance`), and another one commits (`committer`), because each can block for a whole
-//! rebalance. A third one watches the session timeout (`lease`).
+//! The state of each consumed topic is a [`Feed`]. This file decides which feeds share a member, and has the handle
+//! that sources use. The member itself runs in `session`, on three threads: one polls and another one commits, because
+//! each can block for a whole rebalance, and a third one watches the session timeout.
 
 mod session;
 
@@ -29,9 +30,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time without a reply from the coordinator that counts as an outage. A new one is elected sooner.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The members of a broker.
+/// The group members that one `Broker` runs.
 #[derive(Default)]
 pub(super) struct Members {
+    /// The members that can take further feeds. Lock this before a member's `attached_feeds`.
     all: Mutex<Vec<Weak<Member>>>,
     /// The number of sources that are about to join. A member waits for them, so that all cause one rebalance.
     opening: Arc<AtomicUsize>,
@@ -140,6 +142,7 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Returns true if this member is healthy, is in the topic's group, and does not have the topic yet.
     fn could_serve(&self, topic: &Topic) -> bool {
         let attached_feeds = self.shared.attached_feeds.lock();
         self.shared.first.group == topic.group
@@ -228,6 +231,7 @@ struct Shared {
     opening: Arc<AtomicUsize>,
     /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
     revoking_since: Mutex<Option<Instant>>,
+    /// True if even a static member must leave its group when it stops.
     must_leave: AtomicBool,
     session_timeout: Duration,
     /// True while the group may have given the partitions to other members.
@@ -281,7 +285,7 @@ impl Shared {
         self.feeds().iter().for_each(|feed| feed.wake_driver());
     }
 
-    /// Lets the watcher find the topic of an error that names none.
+    /// Asks the watcher to check all topics, after an error that names none.
     fn request_checks(&self) {
         self.feeds().iter().for_each(|feed| feed.needs_check.store(true, SeqCst));
     }
@@ -289,7 +293,7 @@ impl Shared {
 
 type Waiter = oneshot::Sender<Result<()>>;
 
-/// The callers that wait for the next commit.
+/// The callers that wait for the next commit. The committer thread sleeps on `changed`, and replies to them.
 #[derive(Default)]
 struct CommitRequests {
     waiters: Mutex<Vec<Waiter>>,
@@ -315,7 +319,7 @@ impl CommitRequests {
         self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
     }
 
-    /// Waits for the time of the next commit.
+    /// Blocks until a commit is requested or `interval` has passed. Returns the callers that get its result.
     fn next(&self, interval: Duration) -> Vec<Waiter> {
         let mut waiters = self.waiters.lock();
         self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);

@@ -1,6 +1,11 @@
 //! Converts between messages and records. Does no I/O.
 //!
-//! The record that deletes another program's dead letter has its offset as the UUID, and an empty value instead of null.
+//! There are three kinds of records. An original is in a main topic, where other programs read it, so it keeps the
+//! message's key. A copy is a retry or a dead letter: its key is `windlass:<UUID>`, and headers have the original key,
+//! its owner, its attempt and its due time. A deletion has the key of the dead letter that it deletes, and a null
+//! value.
+//!
+//! This is a stored format: records that earlier releases have written must stay readable.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +29,14 @@ const CONTENT_ENCODING: &str = "content-encoding";
 
 const ID: &str = "windlass-id";
 const CORRELATION_ID: &str = "windlass-correlation-id";
+/// The header with a JSON list of the headers whose values are JSON, because they are neither text nor bytes.
 const JSON_HEADERS: &str = "windlass-json-headers";
+/// The header with the [owner](Topic::owner) of a copy.
 const OWNER: &str = "windlass-owner";
 const ATTEMPT: &str = "windlass-attempt";
+/// The header with the end of a copy's delay, in milliseconds since the Unix epoch.
 const DUE: &str = "windlass-due";
+/// The header with the position of a copy's first record, as `<partition>:<offset>:<timestamp in ms, or -1>`.
 const ORIGIN: &str = "windlass-origin";
 
 /// The header with the topic for which [`ID`] was set. Other programs copy headers to their own records, which must not
@@ -43,7 +52,7 @@ const TIMESTAMP: &str = "windlass-timestamp";
 /// The header of a [dead letter](crate::source::DeadLetter) with the queue in which it has failed.
 const ORIGIN_QUEUE: &str = "windlass-origin-queue";
 
-/// The headers that a handler does not see.
+/// The headers that a handler does not see. The callers of [`private_headers`] depend on this order.
 const PRIVATE: [&str; 8] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DUE, ORIGIN, ID_TOPIC];
 
 /// The start of the key of a copy. A UUID follows, so compaction never takes one copy for a newer version of another.
@@ -151,6 +160,8 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Creates the record that deletes a dead letter.
+    ///
+    /// For another program's dead letter, the UUID is its offset, and the value is empty instead of null.
     pub(super) fn deletion(identity: Uuid) -> Self {
         // A record of another program has another key. Compaction would keep that record, and remove a tombstone.
         let is_offset = identity.as_u64_pair().0 == 0;
@@ -253,6 +264,7 @@ pub(super) struct Stored {
     pub(super) identity: Uuid,
 }
 
+/// Classifies a record from `topic`, without converting it to a message yet.
 pub(super) fn read(record: Packed, topic: &Topic) -> Incoming {
     let [id, _, _, owner, _, due, ..] = private_headers(&record, topic);
     let is_empty = record.value().is_none_or(<[u8]>::is_empty);
@@ -290,6 +302,7 @@ impl Stored {
         self.due.or_else(|| time(self.record.timestamp?))
     }
 
+    /// Converts the record. A copy gets the position and the topic of its first record as metadata.
     pub(super) fn message(&self, topic: &Topic) -> Message {
         let record = &self.record;
         let [id, correlation_id, as_json, _, attempt, _, origin, id_topic] = private_headers(record, topic);
@@ -489,6 +502,7 @@ pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     Some(HeaderValue::List(place.into_iter().chain(headers).collect()))
 }
 
+/// Adds the result of [`export`] to a message. Returns `None` if it is malformed.
 #[cfg(feature = "json")]
 pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
     let HeaderValue::List(list) = exported else { return None };

@@ -1,4 +1,14 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
+//!
+//! For the queue `orders` and the group `billing`, the default names are:
+//!
+//! - the main topic `orders`, read by the group `billing`;
+//! - the retry topic `orders.billing.retry`, read by the group `billing.orders.retry`;
+//! - the dead-letter topic `orders.billing.dlq`, read by the group `billing.orders.billing.dlq`.
+//!
+//! The queue `orders.dlq` stands for that dead-letter topic, and `dead@billing` for the dead letters of `billing` in
+//! the topic `dead`. A name can also be a list or a pattern ([`Selection`]). Existing clusters have these names, so
+//! changing one would strand retries, dead letters or offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +25,7 @@ const LONGEST_TOPIC: usize = 249;
 /// The end of a name that stands for exactly the topic before it, as in `pay.dlq:topic`.
 const PLAIN: &str = ":topic";
 
-/// The last part of the name of a [marker](super::clients).
+/// The last part of the name of the topic that marks a keyed queue.
 const MARKER: &str = "windlass-keyed";
 
 /// A value for each partition.
@@ -38,7 +48,8 @@ pub(super) struct Topic {
     /// Retries and dead letters have their own groups. In the user's group, the leader would need permissions for their
     /// topics, and it may be another program.
     pub(super) group: String,
-    /// The mark on copies. Several owners can share a topic, because each skips the copies of the others.
+    /// The value that marks the retries or dead letters of this reader: `<topic>@<group>` for retries, and the group
+    /// for dead letters. Several owners can share a topic, because each skips the records of the others.
     pub(super) owner: String,
     /// The main topic, in which its records have usually begun. Empty if that is unknown.
     pub(super) origin: Arc<str>,
@@ -59,7 +70,7 @@ impl Topic {
         }
     }
 
-    /// Returns the topic for retries, as the group sees it that keeps their offsets while no source reads them.
+    /// Returns the retry topic with its backup group, which keeps the offsets while no source reads the retries.
     pub(super) fn backup(&self) -> Self {
         Self { group: format!("{}.offsets", self.group), ..self.clone() }
     }
@@ -119,7 +130,7 @@ impl Topics {
 pub(super) struct Names {
     pub(super) group: Option<String>,
     pub(super) retry_topic: Option<String>,
-    /// The start of the names of the topics for retries and dead letters.
+    /// The start of the names of the retry and dead-letter topics.
     pub(super) prefix: String,
 }
 
@@ -130,6 +141,7 @@ impl Names {
         })
     }
 
+    /// Returns the topics behind the name of a single queue.
     pub(super) fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
         if let Some((topic, group)) =
             queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
@@ -182,7 +194,8 @@ impl Names {
         derive(&format!("{}{topic}", self.prefix), group, suffix)
     }
 
-    /// Returns true for the topics of Kafka itself, for `retry_topic`, for markers, and for names that stand for dead letters.
+    /// Returns true for the topics of Kafka itself, for `retry_topic`, for markers, and for names that stand for dead
+    /// letters.
     pub(super) fn is_reserved(&self, name: &str) -> bool {
         name.starts_with("__")
             || name.rsplit_once('.').is_some_and(|(_, end)| end == MARKER)

@@ -1,6 +1,7 @@
 //! The functions of librdkafka that the crate rdkafka does not wrap. This is the only `unsafe` code of windlass.
 //!
-//! No pointer leaves this module.
+//! Each child module wraps one feature, and no pointer leaves this module. This file has what they share: the ownership
+//! of native objects, sending an admin request and waiting for its reply, and reading error codes.
 
 #![allow(unsafe_code)]
 
@@ -28,6 +29,8 @@ use crate::clock::{Clock, SystemClock};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::threads::TICK;
 
+// librdkafka passes on any error code that a broker sends. The bindings declare the codes as a Rust enum, in which the code
+// of a newer broker is undefined behaviour. So the functions that return such codes are declared again, with integers.
 unsafe extern "C" {
     fn rd_kafka_error_code(error: *const rd::rd_kafka_error_t) -> c_int;
     fn rd_kafka_event_error(event: *mut rd::rd_kafka_event_t) -> c_int;

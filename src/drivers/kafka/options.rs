@@ -1,4 +1,8 @@
 //! Turns the URL and the settings into those of librdkafka. Does no I/O.
+//!
+//! [`Options::take`] validates the URL once. Each kind of client then derives its settings from the common ones. The
+//! user's value wins over one from `add_defaults`, but not over one from `set`. `docs/reference/kafka.md` lists the
+//! parameters.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -19,7 +23,7 @@ use crate::network::url::{Url, invalid, wrong_value};
 pub(super) const PORT: u16 = 9092;
 pub(super) const STRATEGY: &str = "partition.assignment.strategy";
 
-/// The default time limit for requests. It outlasts the election of a new leader, which takes about 13 s.
+/// The default timeout for requests. It outlasts the election of a new leader, which takes about 13 s.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default time for which a rebalance waits for handlers.
@@ -43,7 +47,8 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 /// The default time between two searches for new topics and partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time after which a client gives up a silent broker, and asks for the new leaders. The cluster needs 9 s to elect them.
+/// The time after which a client gives up a silent broker, and asks for the new leaders. The cluster needs 9 s to elect
+/// them.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The first request timeout of a member with the classic protocol.
@@ -59,7 +64,7 @@ const SOCKET_TIMEOUT_MS: &str = "socket.timeout.ms";
 const MAX_POLL: &str = "max.poll.interval.ms";
 const REFRESH: &str = "topic.metadata.refresh.interval.ms";
 
-/// Second names of settings, and the names that this driver uses. With both, the result would be random.
+/// Aliases of settings, and the names that this driver uses. If both names were set, either value could win.
 const ALIASES: [(&str, &str); 7] = [
     ("auto.commit.enable", "enable.auto.commit"),
     ("compression.codec", "compression.type"),
@@ -121,7 +126,7 @@ pub(super) enum Start {
     Latest,
 }
 
-/// The use of the login.
+/// The kind of SASL login.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Sasl {
     None,
@@ -139,6 +144,7 @@ pub(super) struct Options {
     pub(super) revoke_timeout: Duration,
     pub(super) commit_interval: Duration,
     pub(super) max_members: usize,
+    /// The settings that all clients have in common.
     client: ClientConfig,
 }
 
@@ -287,6 +293,7 @@ impl Options {
         config
     }
 
+    /// Returns the `debug` setting with `contexts`, and those that the user has asked for.
     fn debug(&self, contexts: &str) -> String {
         format!("{contexts},{}", self.client.get("debug").unwrap_or(contexts))
     }
@@ -386,6 +393,7 @@ fn fit_revoke_timeout(chosen: Option<Duration>, config: &mut ClientConfig) -> Re
     Ok(limit)
 }
 
+/// Returns the name of a setting that this driver uses, for an alias or a name with the prefix `topic.`.
 fn usual_name(name: &str) -> &str {
     // librdkafka accepts this prefix before each setting of topics. Only some names have it themselves.
     let short =
@@ -407,6 +415,7 @@ fn hosts(url: &Url) -> String {
     if hosts.is_empty() { format!("localhost:{PORT}") } else { hosts.join(",") }
 }
 
+/// Takes the SASL and TLS parameters from the URL, and sets `security.protocol` to match.
 fn take_security(endpoint: &mut Endpoint, config: &mut ClientConfig) -> Result<Sasl> {
     let url = &mut endpoint.url;
     url.user = url.user.take().or(url.take("sasl.username"));

@@ -24,13 +24,15 @@ const SMALL: usize = BLOCK / 8;
 
 pub(super) type RawHeader<'a> = (&'a str, Option<&'a [u8]>);
 
+/// A record that has been copied out of librdkafka's memory.
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub(super) partition: i32,
     pub(super) offset: i64,
     /// Milliseconds since the Unix epoch.
     pub(super) timestamp: Option<i64>,
-    /// The key, the value, and the name and the value of each header. Each one follows its length.
+    /// The key, the value, and the name and the value of each header. Each follows its length as a `u32`, or is just
+    /// [`NULL`].
     fields: Bytes,
 }
 

@@ -1,7 +1,7 @@
 //! Finds the queues that a pattern matches.
 //!
-//! `shop.pay.eu.retry` can have the retries of the group `eu`, or the records of another program. The headers of its first
-//! record decide. While such a topic is empty, there is nothing to read, so each search looks again.
+//! `shop.pay.eu.retry` can have the retries of the group `eu`, or the records of another program. The headers of its
+//! first record decide. While such a topic is empty, there is nothing to read, so each search checks it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::codec::queue::origin_of;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
 
-/// The facts that the searches of a broker have found.
+/// The results of earlier searches, so that each topic is read once, and gets one warning.
 #[derive(Default)]
 pub(super) struct Patterns {
-    /// For each topic whose first record was read, true if that was a copy.
+    /// For each topic whose first record was read, true if that was a retry or a dead letter.
     has_copies: Mutex<BTreeMap<String, bool>>,
     /// The topics that a warning has named, because a pattern leaves them out.
     left_out: Mutex<BTreeSet<String>>,
@@ -40,7 +40,7 @@ impl Patterns {
         }
     }
 
-    /// Returns the queues that match now. Topics for retries and dead letters never do.
+    /// Returns the queues that match now. Retry and dead-letter topics never do.
     async fn find(
         self: &Arc<Self>,
         clients: &Arc<Clients>,
@@ -86,7 +86,7 @@ impl Patterns {
         self.left_out.lock().insert(topic.into())
     }
 
-    /// Returns true if a topic with the name of one for retries has other records. Blocks.
+    /// Returns true if a topic that is named like a retry topic has ordinary records. Blocks.
     fn is_queue(&self, inspector: Inspector<'_>, name: &str, group: &str) -> Result<bool> {
         if let Some(has_copies) = self.has_copies.lock().get(name) {
             return Ok(!has_copies);

@@ -1,4 +1,8 @@
-//! Sends records, and waits until all replicas have them.
+//! Sends records, and waits until all in-sync replicas have them.
+//!
+//! A [`Producer`] wraps one librdkafka client, and replaces it after a fatal error. Records of a topic must reach the
+//! client in the order of their `send` calls, so each wait before that is first in, first out: the window of
+//! unconfirmed bytes, the metadata lookup, and the limit on records in flight.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -44,6 +48,8 @@ const IN_FLIGHT: [u32; 3] = [WINDOW, 64, 1];
 pub(super) type Client = BaseProducer<Context<()>>;
 
 impl ProducerContext for Context<()> {
+    /// The channel for the result, and the record's place in the window, which stays taken until the client has
+    /// finished with it.
     type DeliveryOpaque = Box<(oneshot::Sender<KafkaResult<()>>, Option<Arc<Place>>)>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, waiting: Self::DeliveryOpaque) {
@@ -72,9 +78,9 @@ struct Connection {
     topics: Mutex<FxHashMap<String, Arc<TopicState>>>,
 }
 
-/// The state of a topic. Its queues are fair, so records keep their order.
+/// The state of a topic. Its async lock and its semaphore are fair, so records keep their order.
 struct TopicState {
-    /// Held by the record that looks for the topic. Has the last failure, and the start of its request.
+    /// Held by the record that looks the topic up. Has the last failure, and the start time of its request.
     search: tokio::sync::Mutex<Option<(Error, Instant)>>,
     /// The number of partitions, once the topic was found.
     partitions: Mutex<Option<i32>>,
@@ -229,6 +235,7 @@ impl Producer {
         found.await
     }
 
+    /// Makes the next record look the topic up again.
     pub(super) fn forget(&self, topic: &str) {
         if let Some(connection) = self.connection.current() {
             *connection.topic_state(topic).partitions.lock() = None;
@@ -272,7 +279,7 @@ impl Connection {
         }
     }
 
-    /// Looks for a topic before its first record, because librdkafka would wait for a missing one to appear.
+    /// Looks up a topic before its first record, because librdkafka would wait for a missing one to appear.
     async fn find(&self, topic: &str, role: Role) -> Result<(Arc<TopicState>, i32)> {
         let topic_state = self.topic_state(topic);
         let partitions = match topic_state.known_partitions().filter(|_| self.context.is_connected()) {

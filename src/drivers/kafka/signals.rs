@@ -1,6 +1,9 @@
-//! Finds events in the debug logs of a consumer, because librdkafka reports them nowhere else.
+//! Finds events ("signals") in the debug logs of a consumer, because librdkafka reports them nowhere else.
 //!
-//! A fetcher reads the lines before it passes on the records that it has polled. Tests on real brokers show that each line still has its form.
+//! A client's log callback passes each line to [`Signals::note`]. Group members then read the state of their join and
+//! their heartbeats. A fetcher takes the truncations before it passes on the records that it has polled, because it
+//! could otherwise skip records. The texts are no stable API, so tests on real brokers show that each line still has
+//! its form.
 
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,6 +40,7 @@ pub(super) struct BadBatch {
     pub(super) reason: String,
 }
 
+/// The events of one client. The methods that read the fields explain them.
 #[derive(Default)]
 pub(super) struct Signals {
     waits_to_leave: AtomicBool,
@@ -51,6 +55,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
+    /// Reads one log line. `facility` is librdkafka's tag for its subject.
     pub(super) fn note(&self, facility: &str, text: &str) {
         match facility {
             "METADATA" => self.rewrites.lock().extend(read_new_id(text)),
@@ -144,7 +149,8 @@ pub(super) fn warning_for(version: &str) -> Option<String> {
     })
 }
 
-/// Reads a line such as `Topic orders changed id from 8aB… to Qr4…`. The id before the first one is zero.
+/// Reads a line such as `Topic orders changed id from 8aB… to Qr4…`. A change from the zero id, which is 22 `A`s in
+/// Base64, only means that the client has learned the first id.
 fn read_new_id(text: &str) -> Option<(String, Rewrite)> {
     let (topic, ids) = text.split_once("Topic ")?.1.split_once(" changed id from ")?;
     (!ids.contains(&"A".repeat(22))).then(|| (topic.into(), Rewrite::Recreated))

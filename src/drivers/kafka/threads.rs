@@ -1,6 +1,7 @@
-//! Runs the calls of librdkafka that block, among them the end of each client.
+//! Runs the blocking calls of librdkafka on threads of their own. Dropping a client is one of them.
 //!
-//! The pool of tokio does not fit, because a runtime waits for it when it ends, and a broker may be silent.
+//! Tokio's blocking pool does not fit, because a runtime waits for it at shutdown, and a silent broker would hold that
+//! up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The longest time for which a thread waits before it looks at its stop signal.
+/// The longest time for which a thread waits before it checks its stop signal.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
 /// The owner of all threads of a broker.
@@ -30,7 +31,7 @@ pub(super) struct Thread {
     ended: CancellationToken,
 }
 
-/// The channel for the result of a thread, which can go on after it.
+/// The channel for the result of a thread. The thread can keep running after it has replied.
 pub(super) struct Reply<T>(oneshot::Sender<Result<T>>);
 
 impl<T> Reply<T> {
@@ -75,7 +76,7 @@ impl Threads {
         Ok(self.start(|stop, reply| reply.send(call(stop))).await?.0)
     }
 
-    /// Stops all threads. Those that wait for a silent broker end later, with the time limit of their request.
+    /// Stops all threads. Those that wait for a silent broker end later, with the timeout of their request.
     pub(super) async fn close(&self) {
         self.closing.cancel();
         self.tracker.close();
@@ -112,7 +113,7 @@ impl Drop for Thread {
     }
 }
 
-/// Ends a client on this thread, after the calls that still use it. Each of them has a time limit.
+/// Waits until the calls that still use a client have ended, and drops it on this thread. Each of them has a timeout.
 pub(super) fn drop_here<C>(mut client: Arc<C>) {
     while let Err(shared) = Arc::try_unwrap(client) {
         client = shared;

@@ -17,6 +17,7 @@ use crate::error::{Chain, Escaped};
 /// The time for which the settings of a topic are reused.
 const CACHE_TTL: Duration = Duration::from_secs(600);
 
+/// A cache of the oldest timestamp that each topic can safely take.
 #[derive(Default)]
 pub(super) struct Timestamps {
     /// The highest age for each topic, and the time until which it is valid.
@@ -26,7 +27,7 @@ pub(super) struct Timestamps {
 }
 
 impl Timestamps {
-    /// Returns true if a record with this timestamp has at least half of the retention of the topic before it.
+    /// Returns true if a record with this timestamp has at least half of the topic's retention left.
     pub(super) async fn can_keep(&self, cluster: &Arc<Cluster>, topic: &str, timestamp: SystemTime) -> bool {
         let _turn = self.turn.lock().await;
         let known = self.limits.lock().get(topic).copied().filter(|(_, until)| SystemClock.now() < *until);
@@ -55,6 +56,8 @@ impl Timestamps {
     }
 }
 
+/// Returns half of the age at which the topic deletes or refuses a record. Zero if that is unknown, or if the broker
+/// sets all timestamps itself.
 fn highest_age(settings: &Settings) -> Duration {
     let overwrites = settings.0.get("message.timestamp.type").is_some_and(|kind| kind == "LogAppendTime");
     let Some(retention) = settings.number("retention.ms").filter(|_| !overwrites) else {

@@ -1,4 +1,7 @@
-//! The methods of a broker on SQS.
+//! Implements [`Backend`] and [`Tools`] for SQS, and so the methods of a `Broker`.
+//!
+//! A `queue` argument can be a name, a URL or an ARN (see `names`). The methods here pass the work on: to `driver` for
+//! a source, `publisher` for a publish, `queue` for creating and purging, and `browse` for reading.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +33,7 @@ use crate::source::MessageSource;
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
     publisher: Arc<Publisher>,
+    /// The visibility timeout of received messages.
     lease: Duration,
     polls_long: bool,
 }
@@ -93,7 +97,8 @@ impl Backend for SqsBackend {
         Box::pin(async move { self.publisher.publish(queue, &message, delay.unwrap_or_default()).await })
     }
 
-    /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
+    /// Only checks that the queue exists. `Broker` has already refused a standard queue, a delay, and any other
+    /// deduplication window than that of SQS.
     fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
         Box::pin(async move {
             let find = || Queue::find(&self.connection, "start schedule", request.queue);

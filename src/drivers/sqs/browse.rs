@@ -1,4 +1,8 @@
 //! Lists queues, and reads their messages. SQS shows a message only by delivering it.
+//!
+//! So a scan receives the messages, keeps them invisible by extending their visibility timeouts, and requeues all of
+//! them at the end, also after an error. Each scan counts as a receive, so the backend first refuses a queue with a
+//! redrive policy.
 
 use std::time::Duration;
 
@@ -27,6 +31,7 @@ const MAX_RECEIVES: usize = 32;
 /// Even a long poll can be empty by mistake. But the count is approximate, and a consumer may have taken the rest.
 const MAX_EMPTY_ROUNDS: u32 = 3;
 
+/// Lists all queues of the region. `orders-dlq` appears under the name that windlass uses for it, `orders.dlq`.
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     let (mut queues, mut page) = (Vec::new(), None);
     loop {
@@ -53,6 +58,7 @@ pub(super) async fn scan(deliveries: &Deliveries, visitor: Visitor<'_>, expected
     received.and(deliveries.requeue(held.into_iter().map(|(token, _)| token)).await)
 }
 
+/// Visits messages in rounds of concurrent receives. Adds each to `held`, with the action that extends its lease.
 async fn receive_all(
     deliveries: &Deliveries,
     mut visitor: Visitor<'_>,
@@ -93,6 +99,7 @@ async fn receive_all(
 struct Round {
     messages: Vec<(Message, Token)>,
     result: Result<()>,
+    /// True if each receive has returned messages, so that more concurrent ones are worthwhile.
     are_all_busy: bool,
 }
 

@@ -21,7 +21,7 @@ use crate::source::{Destination, SourceOptions};
 /// SQS allows about 120,000 messages in flight, and searches as many for a free group. Its counts are approximate, too.
 const NEAR_QUOTA: u64 = 114_000;
 
-/// The results of the last look.
+/// The results of the last check.
 #[derive(Clone, Default)]
 pub(super) struct Snapshot {
     pub(super) settings: Settings,
@@ -30,17 +30,22 @@ pub(super) struct Snapshot {
     lacks_permission: bool,
 }
 
-/// The checks of one source. Requests cost money, so a look usually has only one, and uses what the source has seen.
+/// The periodic checks of one source.
+///
+/// Requests cost money, so a check usually sends only one, and otherwise uses what the source has seen through the
+/// `note_` methods.
 pub(super) struct Checks {
     options: SourceOptions,
+    /// Replaced as a whole by each check, so that readers see consistent settings and targets.
     snapshot: Mutex<Arc<Snapshot>>,
-    /// True if the result of a dead letter has contradicted the last look.
+    /// True if the result of a dead letter has contradicted the last check, so that the next one chooses the targets
+    /// again.
     has_stale_targets: AtomicBool,
     /// True if the last dead letter has gone to the second target.
     uses_second_target: AtomicBool,
     /// True if the last receive has found nothing.
     was_empty: AtomicBool,
-    /// The age in seconds of the oldest new message since the last look.
+    /// The age in seconds of the oldest new message since the last check.
     oldest: AtomicU64,
 }
 
@@ -87,6 +92,7 @@ impl Checks {
         Destination::Queue(second.unwrap_or(first).clone())
     }
 
+    /// Refreshes the snapshot, and returns the warnings. The first check runs when the source opens.
     pub(super) async fn check(
         &self,
         queue: &Queue,

@@ -1,4 +1,8 @@
-//! Sends requests to the region of a queue, repeats them, and reports when SQS is reachable.
+//! Sends requests to the region of a queue, retries them, and reports when SQS is reachable.
+//!
+//! All requests go through [`Connection::call`]. SQS has no lasting connection, so a [`Session`], the SDK client of one
+//! region, stands in for one in the connection events. A lost session is replaced, which also reads the credentials and
+//! certificates again.
 
 use std::collections::HashMap;
 use std::error::Error as StdError;
@@ -28,7 +32,7 @@ use crate::drivers::shared::publishing::outcome::is_unknown;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Url, invalid};
 
-/// The time limit for all tries of a request. The engine waits for 10 s.
+/// The timeout for all tries of a request. The engine waits for 10 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The largest batch that SQS takes.
@@ -48,7 +52,7 @@ pub(super) enum Effect {
     Idempotent,
     /// Stores a message within this time. If a try may have succeeded, a later refusal does not replace its error.
     Stores(Duration),
-    /// Waits this long for messages, and hides them, even if the request is given up. So it has one try and no time limit.
+    /// Waits this long for messages, and hides them, even if the request is given up. So it has one try and no timeout.
     Receives(Duration),
 }
 
@@ -115,7 +119,7 @@ impl Connection {
         self.dialer.lost_connections()
     }
 
-    /// Notes that this broker has created a queue, or that it deletes the queue.
+    /// Notes that this `Broker` has created a queue, or that it deletes it. While a queue is new, `NotFound` is retried.
     pub(super) fn note_creation(&self, queue: &str, exists: bool) {
         let (name, now) = (Name::new(queue).native(), SystemClock.now());
         let mut created = self.created.lock();
@@ -176,7 +180,7 @@ impl Connection {
         Ok(url)
     }
 
-    /// Sends a request about a queue.
+    /// Sends a request about a queue, and retries it as its `effect` allows. `send` runs once for each try.
     pub(super) async fn call<T, E, F>(
         &self,
         operation: &'static str,
@@ -228,6 +232,7 @@ struct Session {
     client: Client,
     has_login: bool,
     destination: Destination,
+    /// Set by the first reply. Reports the loss of the session to the [`Dialer`].
     watch: OnceLock<Watch>,
     is_lost: AtomicBool,
 }
@@ -238,7 +243,7 @@ impl Session {
         let mut builder = Builder::from(config)
             .behavior_version(BehaviorVersion::latest())
             .region(region)
-            // Each call has its own time limit.
+            // Each call has its own timeout.
             .stalled_stream_protection(aws_sdk_sqs::config::StalledStreamProtectionConfig::disabled())
             .interceptor(destination.clone())
             .retry_config(RetryConfig::disabled())
@@ -278,7 +283,7 @@ impl Session {
         let limit = match effect {
             Effect::Idempotent => CALL_TIMEOUT / TRIES,
             Effect::Stores(limit) => limit.max(CALL_TIMEOUT) / TRIES,
-            // Before the caller gives up.
+            // Report the lost connection before the caller gives up.
             Effect::Receives(wait) => wait + CALL_TIMEOUT - Duration::from_secs(3),
         };
         let (mut sent, timeout) = (pin!(sent), || Error::new(ErrorKind::Timeout, operation));

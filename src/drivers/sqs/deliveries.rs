@@ -1,4 +1,10 @@
 //! Receives and settles the messages of one queue.
+//!
+//! SQS can only delete a message, or change its visibility timeout, which windlass calls its lease. An ack deletes. A
+//! requeue, a retry and an extension change the timeout. A dead letter is sent to the other queue first, and deleted
+//! only after SQS has confirmed that, so a failure in between duplicates the message instead of losing it. A requeue or
+//! a retry does the same with a copy in its own queue if the message must carry new headers, or needs a new receive
+//! count.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -45,7 +51,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 /// allows only 4 s for that.
 pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
 
-/// The time for which SQS knows the id of a request.
+/// The time for which SQS remembers a `ReceiveRequestAttemptId`.
 const ATTEMPT_ID_LIFETIME: Duration = Duration::from_secs(300);
 
 pub(super) type Token = Arc<Received>;
@@ -53,6 +59,7 @@ pub(super) type Token = Arc<Received>;
 /// One delivery.
 pub(super) struct Received {
     receipt: String,
+    /// The start of the receive, from which SQS counts the 12 hours of [`LONGEST_TIMEOUT`].
     requested_at: Instant,
     /// The count of SQS, which a redrive policy limits.
     receives: u32,
@@ -64,6 +71,7 @@ pub(super) struct Received {
     has_dead_letter: AtomicBool,
 }
 
+/// The receiving and settling side of one queue. A source and a scan each have one.
 pub(super) struct Deliveries {
     pub(super) queue: Queue,
     pub(super) checks: Checks,
@@ -123,7 +131,7 @@ impl Deliveries {
         errors.find(|error| error.kind() != ErrorKind::Stale).map_or(Ok(()), Err)
     }
 
-    /// Settles any number of messages, in rounds that are as large as the server can answer in time.
+    /// Settles any number of messages, in rounds that are as large as the server can handle in time.
     pub(super) async fn settle_all(&self, mut rest: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let (mut results, mut batches) = (Vec::with_capacity(rest.len()), FIRST_BATCHES);
         while !rest.is_empty() {
@@ -144,6 +152,7 @@ impl Deliveries {
         Ok(results)
     }
 
+    /// Carries out the actions in concurrent batches. Returns one result for each, in their order.
     pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         // SQS could carry out the extension of a lease after the other action on the message.
         let settling = batch.iter().filter(|(_, action)| !matches!(action, Action::Extend));
@@ -356,7 +365,9 @@ fn reason_for_return(action: &Action) -> String {
     }
 }
 
+/// Sends the `ReceiveMessage` requests, and converts their messages.
 pub(super) struct Receiver {
+    /// The visibility timeout that each receive and each extension sets.
     pub(super) lease: Duration,
     body: Body,
     /// True until the warning about envelopes is logged.

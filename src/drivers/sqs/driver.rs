@@ -1,4 +1,7 @@
-//! The driver of one queue.
+//! Implements [`Driver`] for one SQS queue, and decides how it waits for messages.
+//!
+//! `deliveries` sends the requests. A fetch waits only briefly, so that a source can close quickly. While the queue is
+//! empty, a [`LongPoll`] waits in the background instead, with fewer requests.
 
 use std::mem::take;
 use std::panic::AssertUnwindSafe;
@@ -30,15 +33,18 @@ pub(super) struct SqsDriver {
     mode: ReceiveMode,
 }
 
-/// The way in which a source receives.
+/// How a source receives.
 enum ReceiveMode {
+    /// Each fetch sends its own request.
     ShortPolls,
+    /// Like `ShortPolls`, but a long poll waits between fetches that find nothing.
     LongPolls(LongPoll),
     /// The dead letters of a FIFO queue.
     Sorted(Sorted),
 }
 
 impl SqsDriver {
+    /// `is_tool` is true for the short-lived source of a redrive or a purge.
     pub(super) fn new(deliveries: Deliveries, polls_long: bool, is_tool: bool) -> Self {
         let deliveries = Arc::new(deliveries);
         let mode = match (is_tool, polls_long) {
@@ -146,12 +152,17 @@ impl Driver for SqsDriver {
 
 type Messages = Vec<(Message, Token)>;
 
+/// Waits for the messages of an empty queue with few requests.
+///
+/// SQS can wait only by taking messages, and goes on with a request that its client has dropped. So each long poll runs
+/// in a separate task, which outlives the source. It requeues the messages that the source does not take.
 #[derive(Clone)]
 pub(super) struct LongPoll {
     deliveries: Arc<Deliveries>,
     state: watch::Sender<State>,
 }
 
+/// The state that a source shares with its long poll. At most one request runs at a time.
 #[derive(Default)]
 struct State {
     is_running: bool,
@@ -161,6 +172,7 @@ struct State {
     has_failed: bool,
     /// The number of messages for which the last fetch had room.
     max_messages: usize,
+    /// The messages of the last long poll, until a fetch takes them or they are requeued.
     arrived: Messages,
 }
 

@@ -1,4 +1,7 @@
-//! Opens the envelopes in which Amazon SNS and Amazon EventBridge send messages.
+//! Unwraps the JSON envelopes in which Amazon SNS and Amazon EventBridge send messages. Does no I/O.
+//!
+//! `message` calls [`open`] if the source has the matching [`Body`] option. It calls [`refill`] when a copy with an
+//! edited body must be sent in its original envelope.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -87,6 +90,7 @@ fn open_notification(text: &str) -> Option<Content> {
     Some(Content { id, body: envelope["Message"].as_str()?.to_owned(), headers })
 }
 
+/// Converts an SNS message attribute.
 fn header(attribute: &Value) -> HeaderValue {
     let Some(text) = attribute["Value"].as_str() else { return HeaderValue::Null };
     let bytes = (attribute["Type"] == "Binary").then(|| STANDARD.decode(text).ok()).flatten();

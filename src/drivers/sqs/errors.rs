@@ -1,4 +1,7 @@
 //! Maps the errors of SQS, and of gateways in front of it, to kinds.
+//!
+//! The predicates at the top read those kinds. `connection` retries a request by them, so the kind and the transience
+//! that [`of_code`] gives a code decide whether it is retried.
 
 use std::error::Error as StdError;
 use std::io;

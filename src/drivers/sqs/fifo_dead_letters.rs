@@ -18,7 +18,7 @@ use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-/// The limits for one sorted run. The engine waits for 10 s.
+/// The limits for one call of [`receive_sorted`]. The engine waits 10 s for a fetch.
 const MAX_TIME: Duration = Duration::from_secs(5);
 const MAX_BYTES: usize = 64 << 20;
 const MAX_RECEIVES: usize = 64;
@@ -64,6 +64,7 @@ pub(super) async fn receive_sorted(
     (all, result)
 }
 
+/// Reads a value from the SQS properties of a message.
 fn sent<T: Default>(message: &Message, read: impl FnOnce(&Properties) -> T) -> T {
     message.metadata().map(read).unwrap_or_default()
 }
@@ -75,11 +76,15 @@ async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, To
 
 type Held = VecDeque<(Message, Token)>;
 
-/// The sorted messages that a source has not fetched yet, and the start of their leases.
+/// The sorted messages that a source has received but not fetched yet, and the time at which their leases were last
+/// set.
+///
+/// They are invisible in SQS, so the source must call [`requeue`](Self::requeue) when it stops.
 #[derive(Default)]
 pub(super) struct Sorted(Mutex<(Held, Option<Instant>)>);
 
 impl Sorted {
+    /// Returns the oldest messages. Receives and sorts the next run if none are left.
     pub(super) async fn take(&self, deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
         let (held, leased_at) = &mut *self.0.lock().await;
         let now = SystemClock.now();

@@ -1,4 +1,4 @@
-//! The HTTP clients for the SDK. Its own client takes no client certificate.
+//! The HTTP clients that the AWS SDK uses, built on reqwest, because the SDK's own client takes no client certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,7 @@ fn build(builder: ClientBuilder, tls: &Tls) -> Result<Client> {
     builder.build().map_err(|error| Error::new(ErrorKind::Invalid, "connect").with_source(error))
 }
 
+/// Sends the SDK's requests, with a client for each URL scheme.
 #[derive(Debug)]
 struct Transport {
     http: Client,

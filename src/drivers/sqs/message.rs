@@ -1,4 +1,12 @@
-//! Converts messages to the format of SQS and back.
+//! Converts messages to the format of SQS and back, and builds the copies of received ones. Does no I/O.
+//!
+//! The body is sent as text, or in Base64 if SQS would refuse it. The attribute `windlass-id` has the id, and
+//! `windlass-properties` has the other properties and the headers as JSON. This is a stored format: messages that
+//! earlier releases have sent must stay readable.
+//!
+//! A copy is a received message that is sent again, such as a dead letter. It keeps the body and the "native"
+//! attributes that its producer has set. SQS allows 10 attributes and 1 MiB, which the producer may have used up. Then
+//! a copy gives up the additions of windlass (see [`forms`]), and never a part that the producer has set.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -96,6 +104,7 @@ impl fmt::Debug for Properties {
     }
 }
 
+/// Returns true if SQS accepts the text as a body or an attribute value.
 fn is_allowed(text: &str) -> bool {
     !text.is_empty()
         && text.chars().all(|c| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
@@ -280,8 +289,8 @@ fn system_attributes(received: &SqsMessage) -> Properties {
     }
 }
 
-/// Returns a copy that has this number of earlier deliveries, but only in `queue`. Other programs copy attributes to their own
-/// messages.
+/// Returns a copy that has this number of earlier deliveries, but only in `queue`. Other programs copy attributes to
+/// their own messages.
 pub(super) fn with_earlier_deliveries(message: &Message, count: u32, queue: Name<'_>) -> Message {
     let owner = format!("{count} {}", queue.native());
     message.clone().with_header(EARLIER_DELIVERIES, count).with_header(Message::COUNTED_FOR, owner)
@@ -408,7 +417,7 @@ pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> 
         // A cause without its kind is better than none.
         messages.extend(brief.headers().get(DeadLetter::KIND).map(|_| without(&brief, &[DeadLetter::KIND])));
     }
-    // Without its mark, a refused dead letter would return to the handler.
+    // A message that the dead-letter queue has refused needs these headers, or it would return to the handler.
     if DeadLetter::pending(message).is_none() {
         messages.extend([bare.clone(), bare.with_id("")]);
     }

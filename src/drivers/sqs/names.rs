@@ -1,4 +1,7 @@
 //! Reads the name, the URL or the ARN of a queue.
+//!
+//! SQS forbids the dot in `orders.dlq`, the name that windlass uses for a dead-letter queue. So the "native" name,
+//! which SQS sees, is `orders-dlq`, or `orders-dlq.fifo` for `orders.fifo.dlq`.
 
 use crate::codec::queue::origin_of;
 use crate::error::{Error, ErrorKind, Result};
@@ -13,6 +16,7 @@ const DEAD: &str = "-dlq";
 pub(super) struct Name<'a> {
     /// The start of a URL or an ARN, up to the queue. Empty for a plain name.
     prefix: &'a str,
+    /// The name after the prefix, which can still end with `.dlq`.
     short: &'a str,
 }
 
@@ -66,6 +70,7 @@ impl<'a> Name<'a> {
         format!("{}{}", self.prefix, Name::new(other).short)
     }
 
+    /// Returns the queue's URL with its native name, if the user has written a URL.
     pub(super) fn url(self) -> Option<String> {
         self.prefix.ends_with('/').then(|| format!("{}{}", self.prefix, self.native()))
     }
@@ -74,6 +79,7 @@ impl<'a> Name<'a> {
         self.prefix.rsplit([':', '/']).nth(1)
     }
 
+    /// Returns the region in an ARN, or in the host of an AWS URL.
     pub(super) fn region(self) -> Option<&'a str> {
         let Some(host) = self.prefix.split('/').nth(2) else { return self.prefix.split(':').nth(3) };
         let labels: Vec<_> = host.split('.').collect();

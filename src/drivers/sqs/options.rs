@@ -1,4 +1,4 @@
-//! The options of a connection: from a builder, or from settings and the environment.
+//! Builds an SQS broker: from the [`Sqs`] builder, or from a URL, the settings and the AWS environment ([`connect`]).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -232,6 +232,7 @@ fn profile_first(
     Some(SharedCredentialsProvider::new(chain.or_else("Default", config.credentials_provider()?)))
 }
 
+/// Refuses TLS settings that SQS cannot honour, and an endpoint without `https://`, also one from the environment.
 fn check_encryption(tls: &Tls, config: &SdkConfig) -> Result<()> {
     if tls.server_name.is_some() {
         return Err(invalid(

@@ -1,4 +1,8 @@
-//! Gives the messages of a dead-letter queue a record of their origin.
+//! Adds a [`DeadLetter`] record to messages of a dead-letter queue that lack one, so that a redrive knows their queue.
+//!
+//! A message lacks it if a redrive policy has moved it, or if SQS had no room for it. The origin then comes from the
+//! attribute `DeadLetterQueueSourceArn`, from the name of the dead-letter queue, or from the only queue whose redrive
+//! policy names it.
 
 use std::time::SystemTime;
 

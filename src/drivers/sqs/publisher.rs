@@ -1,4 +1,9 @@
 //! Sends new messages, and copies of received ones.
+//!
+//! [`Publisher`] turns a message into an [`Outgoing`], with its attributes, its message group and its deduplication id.
+//! A [`Batcher`] for each queue collects those, and its [`Sender`] sends them, alone or in a batch. A copy is a
+//! received message that is sent again, such as a dead letter. `is_dead` is true if the message is sent as a dead
+//! letter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -59,6 +64,7 @@ struct Batchers {
 }
 
 impl Batchers {
+    /// Returns the batcher of a queue. Creating one drops those that are idle and unused.
     fn batcher(&self, queue: &str) -> Arc<Batcher<Sender>> {
         let key = (Handle::current().id(), queue.to_owned());
         let mut batchers = self.by_route.lock();
@@ -185,8 +191,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sends the first [form](copy::forms) of a copy that is short enough, and returns it. Without a `deduplication` id,
-    /// the copy gets a random one.
+    /// Sends the first [form](message::forms) of a copy that is short enough, and returns it. Without a `deduplication`
+    /// id, the copy gets a random one.
     async fn send_copy(
         &self,
         batchers: &Batchers,
@@ -214,6 +220,8 @@ impl Publisher {
         Err(refusal)
     }
 
+    /// Builds the request for a message. `native` has the attributes that a copy keeps. On a FIFO queue, the result has
+    /// a message group, and a random deduplication id.
     fn outgoing(
         &self,
         queue: &str,
@@ -244,7 +252,8 @@ impl Publisher {
         let group = match group {
             group if !is_fifo => group.filter(|tenant| !tenant.is_empty()).map(group_id),
             group if is_foreign => group,
-            // The module `order` has the reason. The properties keep the group.
+            // A dead letter gets a group of its own, for the reason in `fifo_dead_letters`. The properties keep the
+            // group.
             group if is_dead && (group.is_none() || attributes.contains_key(message::PROPERTIES)) => {
                 Some(unique())
             }
@@ -333,6 +342,7 @@ impl Item for Outgoing {
     }
 }
 
+/// Sends the messages for one queue, alone or in a batch.
 pub(super) struct Sender {
     connection: Arc<Connection>,
     queue: String,
@@ -363,6 +373,8 @@ impl Sender {
         sent.await?.message_id.map(drop).ok_or_else(no_id)
     }
 
+    /// Returns a result for each message. One that SQS has refused is sent again alone, unless that would reorder its
+    /// group.
     async fn send_batch(&self, url: &str, batch: &[Outgoing]) -> Result<Vec<Result<()>>> {
         let entries: Vec<_> =
             batch.iter().enumerate().map(|(index, outgoing)| outgoing.entry(index)).collect::<Result<_>>()?;
@@ -452,9 +464,11 @@ impl Outlet for Sender {
     }
 }
 
-/// The queues that deduplicate across groups, each with the end of that knowledge.
+/// Refuses `publish_once` where SQS would not compare its key with those of all other messages. In high throughput
+/// mode, a FIFO queue [compares keys](https://github.com/localstack/localstack/pull/10274) only within a message group.
 ///
-/// The lock is fair, so that messages keep their order while one of them asks.
+/// Caches the queues that deduplicate across groups, each with the expiry of its entry. The lock is fair, so that
+/// messages keep their order while one of them asks.
 #[derive(Default)]
 pub(super) struct DeduplicationScopes(tokio::sync::Mutex<HashMap<String, Instant>>);
 

@@ -1,4 +1,4 @@
-//! Finds a queue, and reads its settings.
+//! The requests about a queue itself: finds, creates and purges it, and reads its settings and counts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,10 +21,11 @@ pub(super) const CREATE: &str = "create queue";
 /// The time for which SQS keeps a message, in seconds: 14 days, the longest.
 const RETENTION: &str = "1209600";
 
-/// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
+/// SQS refuses the name of a deleted queue for 60 s. These are the timeout and the pause for that wait.
 const NAME_REUSE_TIMEOUT: Duration = Duration::from_secs(75);
 const NAME_REUSE_PAUSE: Duration = Duration::from_secs(3);
 
+/// SQS accepts only one `PurgeQueue` in 60 s. These are the timeout and the pause for that wait.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(75);
 const PURGE_PAUSE: Duration = Duration::from_secs(3);
 
@@ -167,6 +168,8 @@ pub(super) async fn create_now(connection: &Connection, queue: &str) -> Result<(
     create_by(connection, queue, SystemClock.now()).await
 }
 
+/// Creates a queue, and waits until `end` for its name to be free. If it may not be created, it is enough that it
+/// exists.
 async fn create_by(connection: &Connection, queue: &str, end: Instant) -> Result<()> {
     let name = Name::new(queue);
     let refusal = if name.is_plain() {
@@ -228,7 +231,10 @@ async fn request_creation(connection: &Connection, queue: &str, end: Instant) ->
     }
 }
 
-/// An earlier purge does not promise to delete later messages. So this waits until they are gone, or SQS accepts another.
+/// Empties a queue.
+///
+/// An earlier purge does not promise to delete later messages. So this waits until they are gone, or SQS accepts
+/// another.
 pub(super) async fn purge(queue: &Queue) -> Result<()> {
     let end = after(SystemClock.now(), PURGE_TIMEOUT);
     let mut has_warned = false;

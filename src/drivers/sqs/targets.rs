@@ -1,4 +1,8 @@
 //! Decides which queue has the dead letters of another one.
+//!
+//! There are three candidates: the `dead_letter_queue` option, the default `<queue>.dlq`, and the target of the queue's
+//! redrive policy. The option always wins. A source prefers the default queue if that exists ([`Targets::choose`]), and
+//! the tools prefer it while it has messages ([`to_read`]).
 
 use super::errors::is_denial;
 use super::names::Name;
@@ -10,6 +14,7 @@ use crate::source::SourceOptions;
 /// The places for the dead letters of a source.
 #[derive(Clone, Default)]
 pub(super) struct Targets {
+    /// The queue that is tried first. Empty if dead letters are discarded.
     pub(super) first: String,
     /// The queue for dead letters that `first` does not accept.
     pub(super) second: Option<String>,

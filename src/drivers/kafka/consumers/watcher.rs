@@ -1,4 +1,9 @@
-//! Looks at the topics of all sources, on one thread: finds the faults and stalls of feeds, and retries that no member reads.
+//! The background thread that periodically checks the topics of all sources of a broker.
+//!
+//! It finds out which topic an error of a shared client is about, finds stalled partitions, rechecks corrupt batches,
+//! and tells each [`RetryConsumer`] the end offsets of its topic. The results go to the [`Feed`], the state of a
+//! consumed topic, from which the driver reports them. No request is retried within a round, so that one topic cannot
+//! hold up the others.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -18,11 +23,11 @@ use crate::drivers::kafka::threads::Thread;
 use crate::drivers::kafka::{LOG, corruption};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
-/// The time between two looks at the feeds, and between two at the retries.
+/// The time between two checks of the feeds, and between two checks of the retry topics.
 const FEED_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time between two searches, and that for which a partition must stand still.
+/// The time between two searches for stalls, and the time for which a partition must stand still to count as one.
 const STALL_INTERVAL: Duration = Duration::from_secs(10);
 const STALL_THRESHOLD: Duration = Duration::from_secs(20);
 
@@ -32,10 +37,13 @@ pub(super) struct Watcher {
     thread: Thread,
 }
 
+/// What the thread watches. The references are weak, so that the watcher keeps no source alive.
 #[derive(Default)]
 struct Watched {
     feeds: Mutex<Vec<Weak<Feed>>>,
+    /// The consumers that the thread has not yet moved to its own list.
     new_retries: Mutex<Vec<Weak<RetryConsumer>>>,
+    /// True if the retry topics are to be checked without waiting for their interval.
     expects_retries: AtomicBool,
 }
 
@@ -63,7 +71,7 @@ impl Watcher {
         self.expect_retries();
     }
 
-    /// Looks at the retries now.
+    /// Checks the retry topics now.
     pub(super) fn expect_retries(&self) {
         self.shared.expects_retries.store(true, SeqCst);
         self.thread.wake();
@@ -99,7 +107,7 @@ fn run(clients: &Clients, shared: &Watched, stop: &CancellationToken) {
     }
 }
 
-/// Finds out if a feed that is suspect or has a fault can read its topic. Returns an error if that stays unknown.
+/// Finds out if a feed that needs a check or has a fault can read its topic. Returns an error if that stays unknown.
 fn check_feed(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
     let had_fault = feed.fault().is_some();
     if !feed.needs_check.swap(false, SeqCst) && !had_fault {
@@ -117,7 +125,7 @@ fn check_feed(inspector: Inspector<'_>, feed: &Feed) -> Result<()> {
     Ok(())
 }
 
-/// Asks for the ends of all topics for retries at once, and lets each queue respond to its own.
+/// Asks for the end offsets of all retry topics at once, and lets each consumer join or leave its group.
 fn check_retries(
     inspector: Inspector<'_>,
     watched: &mut Vec<(Weak<RetryConsumer>, RetryTopicState)>,
@@ -143,6 +151,8 @@ fn check_retries(
     result
 }
 
+/// Finds partitions that have records, but deliver none. The client reports neither an open transaction nor a missing
+/// leader as an error.
 #[derive(Default)]
 pub(super) struct Stalls {
     search_at: Option<Instant>,

@@ -1,8 +1,11 @@
-//! The partitions of a feed: they take turns, and share a limit for their memory. Does no I/O.
+//! Balances the assigned partitions of one consumed topic: which deliver next, and which are paused. Does no I/O.
 //!
-//! The client has one buffer for all topics, so there are two ways to stop a topic that has enough. If its records are
-//! taken fast, the fetcher waits for a moment. Otherwise, it pauses the partitions that have a backlog, and the others
-//! go on. A pause has a price: the client drops the records that it has of that partition, and fetches them again later.
+//! The partitions take turns in each fetch, within their [`Shares`] of the prefetch if the consumer has keys.
+//!
+//! They also share a memory limit. The client has one buffer for all topics, so there are two ways to stop a topic that
+//! has enough. If its records are taken fast, the fetcher waits for a moment. Otherwise, it pauses the partitions that
+//! have a backlog, and the others go on. A pause is costly: the client drops its records of that partition, and fetches
+//! them again later.
 
 use std::time::SystemTime;
 
@@ -23,11 +26,13 @@ const OVERFLOW: usize = 16 << 20;
 /// The size from which a partition has a backlog.
 const BACKLOG: usize = 32 << 10;
 
+/// The partitions of a topic that the group has assigned to this process. The feed's `assignment` lock protects it.
 #[derive(Default)]
 pub(in crate::drivers::kafka) struct Assignment {
     pub(in crate::drivers::kafka) partitions: ByPartition<Partition>,
     /// True if the fetcher has waited in vain since the topic last ran out of records.
     pub(in crate::drivers::kafka) is_slow: bool,
+    /// Rotates the partition that is served first.
     turn: usize,
 }
 
@@ -136,7 +141,10 @@ fn take_share(
     must_commit
 }
 
-/// The room for the partitions of a source during one fetch.
+/// Divides the prefetch of a consumer with keys among the partitions of its source. Built anew for each fetch.
+///
+/// Records that wait for a busy key could fill the whole prefetch, and stop all other partitions. So each partition has
+/// a reserve, even while it is empty. The rest is a common pool, so that one partition can still be read far ahead.
 pub(in crate::drivers::kafka) struct Shares {
     /// The reserve of each partition.
     reserve: Budget,
@@ -161,6 +169,7 @@ impl Shares {
         self.pool = self.pool.minus(partition.prefetched().minus(self.reserve));
     }
 
+    /// Returns how much a partition may still deliver: the rest of its reserve, and the pool.
     pub(super) fn budget_for(&self, partition: &Ownership) -> Budget {
         let reserve = self.reserve.minus(partition.prefetched());
         // Each worker can get a record, however large the others are.

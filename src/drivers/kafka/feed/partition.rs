@@ -1,4 +1,9 @@
-//! The records and the progress of one assigned partition. Does no I/O, and takes the time as an argument.
+//! The records, the deliveries and the progress of one assigned partition. Does no I/O, and takes the time as an
+//! argument.
+//!
+//! The fetcher pushes records into a [`Partition`]. The driver takes them as [`Token`]s, and finishes or requeues
+//! those. Each step updates the [`Checkpoint`], which the group member commits. An [`Ownership`] ties each token to one
+//! assignment of the partition, so that a late ack cannot finish a record after a rebalance or a truncation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -28,7 +33,7 @@ const OVERHEAD: usize = 300;
 /// delivers, so from then on its crashes count. Records that are newer than the assignment cannot have killed an owner.
 const COMMITTED_FETCHES: u32 = 20;
 
-/// The part of a fetch that is still free, or another amount of records.
+/// A number of records and bytes, usually what a fetch may still take.
 #[derive(Clone, Copy)]
 pub(in crate::drivers::kafka) struct Budget {
     pub(in crate::drivers::kafka) records: usize,
@@ -80,7 +85,10 @@ pub(in crate::drivers::kafka) struct Corruption {
     pub(in crate::drivers::kafka) recheck_at: Instant,
 }
 
-/// Each record below `position` is finished, in flight, in `ready` or in `delayed`. Dropping this loses its tokens.
+/// One assigned partition. The feed's `assignment` lock protects it.
+///
+/// Each record below `position` is finished, in flight, in `ready` or in `delayed`. A record that is in none of them
+/// would hold back the committed offset. Dropping this marks its tokens as lost.
 pub(in crate::drivers::kafka) struct Partition {
     pub(in crate::drivers::kafka) ownership: Arc<Ownership>,
     pub(in crate::drivers::kafka) checkpoint: Checkpoint,
@@ -95,18 +103,20 @@ pub(in crate::drivers::kafka) struct Partition {
     pub(in crate::drivers::kafka) corruption: Option<Corruption>,
     /// True if the partition has had a backlog since its topic last ran out of records.
     pub(super) is_busy: bool,
-    /// True if the partition had used up its [share](super::assignment) at the last fetch.
+    /// True if the partition had used up its [share](super::Shares) at the last fetch.
     pub(super) is_throttled: bool,
     position: i64,
     /// The end of the partition at the time of its assignment.
     first_end: i64,
     /// Sorted by offset.
     ready: VecDeque<Entry>,
+    /// The records that are not due yet, by due time and offset.
     delayed: BTreeMap<(SystemTime, i64), Entry>,
     ready_bytes: usize,
     delayed_bytes: usize,
-    /// The offset from which no record starts, as of the last fetch.
+    /// The offset from which no record is delivered, because the commit metadata is full. Set by `prepare`.
     barrier: i64,
+    /// The fetches that count toward [`COMMITTED_FETCHES`].
     fetches: u32,
 }
 
@@ -233,7 +243,7 @@ impl Partition {
         }
     }
 
-    /// Passes offsets that have nothing to handle, such as the marker of a transaction.
+    /// Finishes offsets that have nothing to handle, such as the marker of a transaction.
     pub(in crate::drivers::kafka) fn skip_to(&mut self, position: i64) {
         self.checkpoint.finish(self.position..position);
         self.position = self.position.max(position);
@@ -325,17 +335,19 @@ impl Drop for Partition {
     }
 }
 
-/// One assignment of a partition. If the partition returns, it gets another one.
+/// One assignment of a partition to this member. If the partition returns, it gets a new one.
 ///
-/// After [`revoke`](Self::revoke), no delivery comes into use. So a rebalance can wait for the others.
+/// A rebalance first calls [`revoke`](Self::revoke), after which no handler starts, and waits for the running ones,
+/// which can still settle. After [`lose`](Self::lose), settlements are refused as stale. Neither step is ever undone.
 pub(in crate::drivers::kafka) struct Ownership {
     pub(super) feed: Weak<Feed>,
     pub(super) role: Role,
     pub(in crate::drivers::kafka) partition: i32,
     is_revoked: AtomicBool,
     is_lost: AtomicBool,
+    /// The number of deliveries on which the program is working.
     in_use: AtomicUsize,
-    /// The deliveries that count toward the [share](super::assignment) of the partition, and their size.
+    /// The deliveries that count toward the [share](super::Shares) of the partition, and their size.
     prefetched: AtomicUsize,
     prefetched_bytes: AtomicUsize,
 }
@@ -375,6 +387,7 @@ impl Ownership {
         Budget { records: self.prefetched.load(SeqCst), bytes: self.prefetched_bytes.load(SeqCst) }
     }
 
+    /// Returns true if a prefetched delivery is waiting for a worker.
     pub(super) fn has_waiting(&self) -> bool {
         self.prefetched.load(SeqCst) > self.in_use.load(SeqCst)
     }
@@ -390,6 +403,7 @@ pub(super) struct Entry {
     pub(super) stored: Stored,
     /// The offset of the record, after those that compaction and transactions have left empty. They finish with it.
     pub(super) offsets: Range<i64>,
+    /// The number of earlier deliveries that ended with a crash.
     pub(super) crashes: u8,
 }
 
@@ -483,6 +497,8 @@ impl Token {
         self.0.ownership.is_lost()
     }
 
+    /// Notes that the program begins or interrupts its work. Returns false if the partition is revoked, so no work may
+    /// begin.
     pub(crate) fn set_in_use(&self, in_use: bool) -> bool {
         // Counts first, so that a rebalance either sees this delivery, or is seen here.
         self.0.count(in_use);

@@ -1,4 +1,11 @@
-//! Polls the consumer of a member, keeps its subscription up to date, and replaces it if it fails.
+//! Runs one member of a consumer group: polls its consumer, handles rebalances, and replaces the consumer if it fails.
+//!
+//! The member fetches nothing. It passes its partitions to a [`Feed`], the state of a consumed topic, which a fetcher
+//! then fills. [`run`] creates one consumer after the other, and [`Session`] is the poll loop of one. librdkafka calls
+//! the rebalance callback inside a poll, and the whole group waits for it. [`Group`] has the state of that callback,
+//! which the `committer` and `watchdog` threads share.
+//!
+//! Kafka has two group protocols: "classic", and the "new" one of `group.protocol=consumer`.
 
 mod committer;
 mod orphans;
@@ -38,7 +45,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 /// The strategies to propose in turn. A client cannot propose both, and a group refuses one that a member lacks.
 const STRATEGIES: [&str; 2] = ["cooperative-sticky", "range,roundrobin"];
 
-/// The time between two reviews, and that before a consumer is replaced.
+/// The time between two periodic checks in the poll loop, and the pause before a failed consumer is replaced.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
@@ -57,7 +64,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// A replica that hangs holds up commits for up to 30 s (`replica.lag.time.max.ms`), and that passes by itself.
 const SLOW_COMMITS: Duration = Duration::from_secs(30);
 
-/// The time limit for finding the ends at which a new group starts.
+/// The timeout for finding the ends at which a new group starts.
 const START_OFFSETS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The number of accepted heartbeats after which a member without partitions has joined. The first often brings none.
@@ -131,7 +138,7 @@ fn consume(
     let result = if clients.cluster.options.has_classic_protocol() {
         run_threads(&consumer, orphans)
     } else {
-        // The lease needs the lines about heartbeats also while a rebalance holds up the poll.
+        // The watchdog needs the lines about heartbeats also while a rebalance holds up the poll.
         let diverted = context.logs.divert(consumer.client(), || run_threads(&consumer, orphans));
         diverted.map_err(|error| Request::read("receive", &shared.first).failed(error))?
     };
@@ -208,16 +215,21 @@ fn leave(consumer: &Consumer, must_leave: bool) {
     }
 }
 
+/// The poll loop of one consumer.
 struct Session<'a> {
     consumer: &'a Consumer,
     group: &'a Group,
     shared: &'a Shared,
     inspector: Inspector<'a>,
-    /// The topics of the subscription, each with the number of its repairs that the consumer has seen, if that is known.
+    /// The topics of the subscription, each with the number of its recoveries that the consumer has seen, if that is
+    /// known.
     subscribed: HashMap<String, Option<u32>>,
+    /// The time since which a change of the subscription has waited for further sources.
     outdated_since: Option<Instant>,
     check_at: Instant,
+    /// The time from which a failure to load partitions is logged as a warning.
     warn_at: Option<Instant>,
+    /// The time since which commits have kept timing out.
     slow_since: Option<Instant>,
 }
 
@@ -271,7 +283,7 @@ impl Session<'_> {
         let is_slow = self.group.request_timeout < context.cluster.options.longest_request_timeout()
             && !context.signals.is_joining()
             && self.shared.commits.age() > self.group.request_timeout
-            // The review of the connection reports a coordinator that is away.
+            // `check_connection` reports a coordinator that is away.
             && self.inspector.once().commits(&self.shared.first, &[0]).is_ok();
         let now = SystemClock.now();
         self.slow_since = is_slow.then(|| self.slow_since.unwrap_or(now));
@@ -328,7 +340,8 @@ impl Session<'_> {
         subscribed.map_err(|error| Request::read("receive", &self.shared.first).failed(error))
     }
 
-    /// Adds the partitions of this member that their feeds do not have yet. The next review repeats a failure.
+    /// Adds the partitions of this member that their feeds do not have yet. After a failure, the next periodic check
+    /// tries again.
     fn load_partitions(&mut self) {
         if self.shared.is_expired.load(SeqCst) {
             return;
@@ -370,6 +383,7 @@ impl Session<'_> {
         }
     }
 
+    /// Handles the error of a poll. Returns an error if the consumer must be replaced.
     fn note(&mut self, cause: KafkaError) -> Result<(), Exit> {
         let fatal =
             self.consumer.client().fatal_error().map(|(code, _)| KafkaError::MessageConsumptionFatal(code));
@@ -390,7 +404,7 @@ impl Session<'_> {
                 // A broker can be late to learn of a new topic.
                 self.subscribed.values_mut().for_each(|seen| *seen = None);
             }
-            // The review reports it if no other broker answers.
+            // `check_connection` reports it if no other broker replies.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
                 tracing::warn!(
@@ -425,7 +439,7 @@ impl Session<'_> {
         let context = self.consumer.context();
         let is_connected = context.probe(self.consumer.client(), "commit", Some(&self.shared.first.name));
         let failure = self.shared.failure();
-        // Other brokers can still answer while the coordinator is away. A member that it has dropped commits nothing.
+        // Other brokers can still reply while the coordinator is away. A member that it has dropped commits nothing.
         let is_dropped = self
             .group
             .lost_at
@@ -467,6 +481,7 @@ struct Group {
     shared: Arc<Shared>,
     stop: CancellationToken,
     request_timeout: Duration,
+    /// Held during each commit, and while a rebalance removes partitions, so that no commit follows their revocation.
     committer: Mutex<Committer>,
     /// The partitions that the group has assigned to this member. No topic has an empty set.
     owned: Mutex<ByTopic>,
@@ -474,7 +489,8 @@ struct Group {
     is_assigned: AtomicBool,
     /// The time at which the group has dropped this member, until it has joined again.
     lost_at: Mutex<Option<Instant>>,
-    /// The count of heartbeats from which the member is a spare one. `None` once it has an assignment.
+    /// The heartbeat count from which a member without an assignment counts as joined. `None` once it has an
+    /// assignment.
     spare_from: Mutex<Option<u64>>,
     /// The reason why the consumer must be replaced.
     failure: Mutex<Option<Error>>,
@@ -529,6 +545,9 @@ impl Group {
         self.is_assigned.store(true, SeqCst);
     }
 
+    /// Gives up partitions. The order of the steps matters: stop new handlers, wait up to `limit` for the running ones,
+    /// end all deliveries, commit, and only then remove the partitions. Otherwise the next owner would repeat finished
+    /// records.
     fn revoke(&self, consumer: &Consumer, moved: &ByTopic, limit: Duration) {
         let mut feeds = self.shared.feeds();
         feeds.retain(|feed| moved.contains_key(&feed.topic.name));
@@ -609,13 +628,13 @@ impl ConsumerContext for Context<Group> {
         for element in partitions.elements() {
             moved.entry(element.topic().into()).or_default().insert(element.partition());
         }
-        // librdkafka needs an answer. With an empty one, this client fetches nothing.
+        // librdkafka needs an assign or unassign call for each event. With an empty list, this client fetches nothing.
         let (none, is_cooperative) = (
             TopicPartitionList::new(),
             matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative),
         );
-        // A close adds its own event behind one that is pending, but takes the first answer as giving up all partitions.
-        // That holds for both protocols.
+        // A close adds its own event behind one that is pending, but takes the first such call as giving up all
+        // partitions. That holds for both protocols.
         let is_last = is_cooperative && group.is_closing.load(SeqCst);
         if is_last {
             moved = group.owned.lock().clone();

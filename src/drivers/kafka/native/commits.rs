@@ -13,7 +13,7 @@ use super::{
 };
 use crate::drivers::kafka::cached::Borrowed;
 
-/// The longest time limit that librdkafka accepts for a request to the coordinator of any group.
+/// The longest timeout that librdkafka accepts for a request to the coordinator of any group.
 ///
 /// This limit must never pass: if the coordinator is found later, librdkafka 2.16 uses memory that it has freed. A request
 /// cannot be cancelled, so `read` and `write` discard the client when they stop waiting.

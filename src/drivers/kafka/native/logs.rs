@@ -1,7 +1,7 @@
 //! Keeps the log lines of a client apart from its records.
 //!
-//! rdkafka puts both into one queue. A poll locks that queue while it drops outdated records. If one of them is the last of a
-//! deleted partition, librdkafka 2.16 logs that, waits for its own lock, and hangs for good.
+//! rdkafka puts both into one queue. A poll locks that queue while it drops outdated records. If one of them is the
+//! last of a deleted partition, librdkafka 2.16 logs that, waits for its own lock, and deadlocks.
 
 use std::ffi::CStr;
 
@@ -17,7 +17,7 @@ use super::{Owned, Queue};
 const LEVELS: [Level; 7] =
     [Level::Emerg, Level::Alert, Level::Critical, Level::Error, Level::Warning, Level::Notice, Level::Info];
 
-/// The place in the context of a client for the queue of its log lines. It is empty unless they are diverted.
+/// The queue for the log lines of a client, kept in its context. It is empty unless the lines are diverted.
 #[derive(Default)]
 pub(in crate::drivers::kafka) struct Logs(Mutex<Option<LogQueue>>);
 
@@ -53,7 +53,8 @@ impl Logs {
     /// Passes all waiting lines to the context.
     pub(in crate::drivers::kafka) fn serve(&self, context: &impl ClientContext) {
         let Some(LogQueue(queue)) = &*self.0.lock() else { return };
-        // SAFETY: A poll returns null or an event that belongs to the caller. The texts of a log event live as long as it does.
+        // SAFETY: A poll returns null or an event that belongs to the caller. The texts of a log event live as long as
+        // it does.
         unsafe {
             while let Ok(event) = Owned::new(rd::rd_kafka_queue_poll(queue.0, 0), rd::rd_kafka_event_destroy)
             {

@@ -1,4 +1,4 @@
-//! Passes a token of OAUTHBEARER to a client together with SASL extensions, which rdkafka leaves out.
+//! Passes an OAUTHBEARER token to a client together with SASL extensions, which rdkafka leaves out.
 
 use std::ffi::{CStr, CString, c_char};
 

@@ -1,4 +1,7 @@
-//! Commits the checkpoints of a member.
+//! The thread that commits the progress of a group member, at intervals and on request.
+//!
+//! Each consumed topic (a [`Feed`]) has a [`Checkpoint`] for each partition. A commit sends those that have changed. A
+//! "renewal" sends the unchanged ones, too, so that the broker does not expire them.
 //!
 //! Kafka accepts a commit for the partition of another member, and one that goes back. So one lock covers reading the
 //! checkpoints and committing them, and a rebalance takes that lock before it gives a partition away.
@@ -32,7 +35,7 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     loop {
         let waiters = group.shared.commits.next(options.commit_interval);
         if has_ended() {
-            // The next consumer of the member serves them, and until then their time limits apply.
+            // The next consumer of the member serves them, and until then their timeouts apply.
             return group.shared.commits.waiters.lock().extend(waiters);
         }
         let (mut committer, feeds) = (group.committer.lock(), group.shared.feeds());
@@ -46,7 +49,8 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
             }
         }
         let result = committer.commit(consumer, &feeds);
-        // Only a reply ends the silence of the coordinator. A commit without offsets would send nothing, and seem to succeed.
+        // Only a reply ends the silence of the coordinator. A commit without offsets would send nothing, and seem to
+        // succeed.
         if result.as_ref().is_err_and(is_unanswered) {
             renew_at = SystemClock.now();
         }
@@ -56,14 +60,16 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     }
 }
 
+/// The state that lasts from one commit to the next. It lives in the lock that the top of this file describes.
 pub(super) struct Committer {
     /// The longest metadata to send, and the longest that the broker has accepted.
     limit: usize,
     accepted: usize,
+    /// The time from which a failed commit is logged as a warning.
     warn_at: Option<Instant>,
 }
 
-/// A checkpoint on its way to the coordinator.
+/// A snapshot of a checkpoint that is being committed.
 struct Change<'a> {
     feed: &'a Feed,
     ownership: Arc<Ownership>,
@@ -117,6 +123,7 @@ impl Committer {
         result
     }
 
+    /// Sends a commit. Repeats it with shorter metadata while the broker refuses that as too large.
     fn send_all(&mut self, consumer: &Consumer, changes: &[Change<'_>]) -> KafkaResult<()> {
         loop {
             let texts: Vec<_> = changes.iter().map(|change| change.checkpoint.write(self.limit)).collect();
@@ -130,6 +137,7 @@ impl Committer {
         }
     }
 
+    /// Lowers the limit to halfway between the longest accepted length and the `refused` one.
     fn shorten(&mut self, refused: usize) {
         if self.limit == MAX_METADATA_LEN {
             let text = "the broker rejected the commit metadata as too large, so a restart may redeliver \
@@ -156,6 +164,7 @@ fn identify_before_renewal(group: &Group, feeds: &[Arc<Feed>]) {
     }
 }
 
+/// Takes a snapshot of the partitions that need a commit. A changed one counts as uncommitted until the reply.
 fn changes(feed: &Feed) -> Vec<Change<'_>> {
     let mut assignment = feed.assignment();
     let changed = assignment.partitions.values_mut().filter(|partition| partition.needs_commit());
@@ -201,6 +210,7 @@ fn is_about_topic(error: &KafkaError) -> bool {
     error.rdkafka_error_code().is_some_and(|code| codes.contains(&code))
 }
 
+/// Maps the error for one topic, and notes in its feed if the topic is missing or needs a check.
 fn fail(feed: &Feed, cause: KafkaError) -> Error {
     let is_about_topic = is_about_topic(&cause);
     let error = Request::read("commit", &feed.topic).failed(cause);

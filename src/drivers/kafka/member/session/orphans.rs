@@ -1,4 +1,4 @@
-//! Finds partitions that no member of the group reads.
+//! Finds "orphans": partitions that were added to a topic, and that the group has assigned to no member.
 //!
 //! With the classic protocol, the leader of a group watches only its own topics for new partitions. Another member
 //! notices them and joins again, but with an unchanged request, so the coordinator starts no rebalance
@@ -22,6 +22,7 @@ const GRACE: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(in crate::drivers::kafka::member) struct Orphans {
     search_at: Option<Instant>,
+    /// True if the last search found an orphan. A second search after [`GRACE`] must confirm it.
     has_found: bool,
     /// For each topic, the number of partitions for which the member has joined again. It does so only once, because
     /// the owner may be another program that commits nothing.
@@ -67,7 +68,7 @@ impl Orphans {
         is_confirmed
     }
 
-    /// Returns the number of partitions of a topic if one of another member has records, but no commit.
+    /// Returns the topic's partition count if a partition that this member does not own has records, but no commit.
     fn search(&self, group: &Group, inspector: Inspector<'_>, feed: &Feed) -> Result<Option<usize>> {
         let (topic, owned) = (&feed.topic, group.owned(feed));
         let mut others = inspector.partitions(topic)?;

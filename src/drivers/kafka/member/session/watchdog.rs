@@ -1,7 +1,8 @@
-//! Stops the partitions of a member whose session may have expired, because the group then gives them to another.
+//! Stops the handlers of a group member whose session may have expired, because the group then gives its partitions to
+//! another member, and both would handle the same records.
 //!
-//! librdkafka 2.16 ends a session itself only with the classic protocol, and only between rebalances. This check has its
-//! own thread, because the other two block while the coordinator is away.
+//! librdkafka 2.16 ends a session itself only with the classic protocol, and only between rebalances. This check has
+//! its own thread, because the polling and the committing thread block while the coordinator is away.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::drivers::kafka::connection::Context;
 use crate::drivers::kafka::threads::{TICK, pause};
 use crate::error::Escaped;
 
-/// Suspends the feeds of a member while it has no session, until it has `ended`. The session resumes them.
+/// Suspends the deliveries of all topics of a member while it has no session, until `ended`. The poll loop resumes
+/// them.
 pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, ended: &CancellationToken) {
     let context = &**consumer.context();
     let shared = &context.inner.shared;
@@ -46,6 +48,7 @@ pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, ended: &Cancel
     shared.is_expired.store(false, SeqCst);
 }
 
+/// Returns true if the coordinator has accepted no heartbeat of the new protocol for almost a session timeout.
 fn lacks_heartbeats(context: &Context<Group>) -> bool {
     // The handlers get the last tenth to notice their cancellation.
     let limit = context.inner.shared.session_timeout.mul_f32(0.9);
