@@ -1,6 +1,10 @@
-//! The methods of [`Broker`].
+//! Implements [`Backend`] and [`Tools`] for Kafka, and so the methods of [`Broker`].
+//!
+//! A queue is a main topic with a retry topic and a dead-letter topic (see `names`). Its backlog is the lag of its
+//! consumer group. The methods here resolve the name, and pass the work on: to `driver` for a source, `publisher` for a
+//! publish, `lifecycle` for creating and deleting, and `browse` for reading records.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +16,11 @@ use super::browse::{Reader, scan};
 use super::checks::{is_missing, unless_missing};
 use super::clients::Clients;
 use super::connection::Cluster;
+use super::consumers::Consumers;
 use super::driver::KafkaDriver;
 use super::lifecycle::Lifecycle;
-use super::message::{Outgoing, caveats};
-use super::names::{Names, Role, Topics, topic_of};
-use super::record::Record;
-use super::selection::Selection;
+use super::message::{Outgoing, Record, caveats};
+use super::names::{Names, Role, Selection, Topics, topic_of};
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
 use crate::broker::backend::{
@@ -34,13 +37,14 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions, describe};
 
-/// The time limit for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
-const NAMESAKE_LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for finding out if a topic has the name of a dead-letter queue. That only causes a warning.
+const COLLISION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Kafka {
     clients: Arc<Clients>,
+    consumers: Arc<Consumers>,
     timestamps: Timestamps,
-    /// The names of dead-letter queues that have been compared with the topics.
+    /// The dead-letter queue names that [`Self::warn_of_name_collision`] has already checked.
     compared: Mutex<HashSet<String>>,
     subscriptions: Subscriptions,
 }
@@ -52,7 +56,13 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     }
     clients.cluster.dialer.start(|| clients.publisher.connect()).await?;
     let (timestamps, compared, subscriptions) = Default::default();
-    Ok(Broker::new(Kafka { clients, timestamps, compared, subscriptions }))
+    Ok(Broker::new(Kafka {
+        consumers: Consumers::new(&clients),
+        clients,
+        timestamps,
+        compared,
+        subscriptions,
+    }))
 }
 
 impl Kafka {
@@ -64,21 +74,28 @@ impl Kafka {
         Lifecycle { clients: &self.clients }
     }
 
+    /// Returns the queues that a name, a list or a pattern stands for now.
+    async fn queues(&self, name: &str, options: &SourceOptions) -> Result<BTreeSet<String>> {
+        self.consumers.patterns.select(&self.clients, &Selection::read(name)?, options).await
+    }
+
     /// Returns the topics of each queue that a name stands for.
     async fn select(&self, View { queue, options }: View<'_>) -> Result<Vec<Topics>> {
-        self.warn_of_namesake(queue).await;
-        let queues = self.clients.select(&Selection::read(queue)?, options).await?;
+        self.warn_of_name_collision(queue).await;
+        let queues = self.queues(queue, options).await?;
         queues.iter().map(|queue| self.names().topics(queue, options)).collect()
     }
 
     /// Warns once if a name such as `pay.dlq` is also that of a topic, which the user may mean.
-    async fn warn_of_namesake(&self, queue: &str) {
+    async fn warn_of_name_collision(&self, queue: &str) {
         let is_open =
             is_dead_letter_queue(queue) && topic_of(queue).is_ok() && !self.compared.lock().contains(queue);
         if !is_open {
             return;
         }
-        match within(&SystemClock, NAMESAKE_LIMIT, self.clients.publisher.look_up(queue, Role::Main)).await {
+        match within(&SystemClock, COLLISION_CHECK_TIMEOUT, self.clients.publisher.look_up(queue, Role::Main))
+            .await
+        {
             Some(Ok(_)) => tracing::warn!(
                 target: LOG, queue,
                 "windlass treats a name that ends with `.dlq` as the dead-letter queue of a consumer group, but a \
@@ -92,9 +109,11 @@ impl Kafka {
         self.compared.lock().insert(queue.into());
     }
 
+    /// Publishes a message. A moved or imported record keeps its timestamp if that is safe, and its partition if it has
+    /// no key.
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if is_dead_letter_queue(queue) {
-            // The rare paths are boxed, because thousands of publishes would each have room for them.
+            // The rare paths are boxed, because they would otherwise enlarge the future of every publish.
             let republish =
                 async { self.republish(View { queue, options: &SourceOptions::default() }, message).await };
             return Box::pin(republish).await;
@@ -114,7 +133,8 @@ impl Kafka {
             .await
     }
 
-    /// Returns a survey with only the numbers, in which all retries are delayed.
+    /// Adds up the lag of the queues. All unfinished retries count as delayed, because only their records show which
+    /// are due.
     async fn count_all(&self, all: &[Topics]) -> Result<Survey> {
         let mut survey = Survey::from(QueueStats::default());
         let mut settled = 0;
@@ -171,9 +191,9 @@ impl Backend for Kafka {
         View { queue, options }: View<'a>,
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             let source =
-                open_source(Box::pin(KafkaDriver::join(&self.clients, queue, options)).await?).await?;
+                open_source(Box::pin(KafkaDriver::join(&self.consumers, queue, options)).await?).await?;
             // `Broker` sees only the group of the options, which replaces that of the URL.
             if let (None, Some(group)) = (&options.group, &self.names().group) {
                 describe(&*source, |state| state.set_group(group));
@@ -199,7 +219,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             let topics = self.names().topics(queue, options)?;
             let written = self.clients.copies.write(topics.retries(), &message, Duration::ZERO).await;
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             written
         })
     }
@@ -218,8 +238,8 @@ impl Backend for Kafka {
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.check_queue_name(queue).await?;
-            self.warn_of_namesake(queue).await;
-            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+            self.warn_of_name_collision(queue).await;
+            for queue in self.queues(queue, &SourceOptions::default()).await? {
                 self.lifecycle().create(&queue).await?;
             }
             Ok(())
@@ -234,7 +254,7 @@ impl Backend for Kafka {
         Box::pin(async move {
             BrokerKind::KAFKA.keying.check_creation(queue, max_per_key)?;
             self.check_queue_name(queue).await?;
-            for queue in self.clients.select(&Selection::read(queue)?, &SourceOptions::default()).await? {
+            for queue in self.queues(queue, &SourceOptions::default()).await? {
                 self.lifecycle().create_keyed(&queue).await?;
             }
             Ok(Some(1))
@@ -247,7 +267,7 @@ impl Backend for Kafka {
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.warn_of_namesake(queue).await;
+            self.warn_of_name_collision(queue).await;
             self.lifecycle().delete(queue).await
         })
     }
@@ -320,7 +340,8 @@ impl Tools for Kafka {
                 let due = self
                     .clients
                     .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
-                // If the user may not read them, all count as due. Otherwise a scaler would strand them.
+                // If the user may not read them, all count as due. Otherwise an autoscaler could stop all consumers
+                // while retries wait.
                 let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
                 survey.stats.ready += due.min(delayed);
                 survey.stats.delayed = Some(delayed.saturating_sub(due));

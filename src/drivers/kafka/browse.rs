@@ -1,12 +1,17 @@
-//! Reads a topic without joining its group: browses records, and finds the dead letters that remain.
+//! Reads the records of a topic without joining its group: for browsing, for counts, and for probes of single offsets.
+//!
+//! Nothing here commits. In the main and the retry topic, the group's commit shows which records are finished. In the
+//! dead-letter topic, a dead letter remains until a deletion record with its identity follows, so that topic is read as
+//! a whole.
+//!
+//! [`Reader`] blocks, so call it inside [`Clients::inspect`].
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
@@ -14,15 +19,13 @@ use tokio::sync::mpsc;
 
 use super::cached::Cached;
 use super::checkpoint::Checkpoint;
-use super::clients::Clients;
+use super::clients::{Clients, Inspector, Progress, StandaloneConsumer, TURN_TIMEOUT, list};
 use super::connection::partitions;
 use super::errors::Request;
-use super::inspector::{ByPartition, Inspector, Plain, Progress, list};
-use super::message::{Incoming, read};
-use super::names::{Role, Topic};
-use super::options::REQUEST_LIMIT;
+use super::message::{Incoming, Record, read};
+use super::names::{ByPartition, Role, Topic};
+use super::options::REQUEST_TIMEOUT;
 use super::packed::Packed;
-use super::record::Record;
 use super::signals::BadBatch;
 use super::threads::TICK;
 use crate::broker::backend::{Part, Visitor};
@@ -30,11 +33,8 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
-/// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
-const TURN_LIMIT: Duration = Duration::from_secs(2);
-
-/// The time limit for finding out if one batch can be read. Other partitions may wait for the result.
-const PROBE_LIMIT: Duration = Duration::from_secs(4);
+/// The timeout for finding out if one batch can be read. Other partitions may wait for the result.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The number of offsets in each partition that a count of the due retries reads.
 const MAX_COUNTED: i64 = 2_000;
@@ -42,41 +42,8 @@ const MAX_COUNTED: i64 = 2_000;
 /// The offsets of the dead letters that remain in a partition, with the due times of the delayed ones.
 type Remaining = BTreeMap<i64, Option<SystemTime>>;
 
-/// A partition with the offset and the meaning of its next record, or with `None` at its end.
+/// A partition with the offset and the content of its next record, or with `None` at the partition's end.
 type Next = (i32, Option<(i64, Incoming)>);
-
-/// The consumer that tasks use in turn.
-#[derive(Default)]
-pub(super) struct Readers {
-    shared: Cached<Plain>,
-    taken_at: Mutex<Option<Instant>>,
-}
-
-struct Turn<'a>(&'a Readers);
-
-impl Readers {
-    /// Returns `None` if another task needs the consumer for long.
-    fn wait_for_turn(&self) -> Option<Turn<'_>> {
-        loop {
-            let (mut taken_at, now) = (self.taken_at.lock(), SystemClock.now());
-            match *taken_at {
-                Some(since) if after(since, TURN_LIMIT) <= now => return None,
-                Some(_) => drop(taken_at),
-                None => {
-                    *taken_at = Some(now);
-                    return Some(Turn(self));
-                }
-            }
-            std::thread::park_timeout(TICK / 50);
-        }
-    }
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        *self.0.taken_at.lock() = None;
-    }
-}
 
 /// Passes the unfinished messages of a topic to `visitor`.
 pub(super) async fn scan(clients: &Arc<Clients>, topic: &Topic, visitor: &mut Visitor<'_>) -> Result<()> {
@@ -114,7 +81,7 @@ impl Reader<'_> {
     pub(super) fn bad_batch_at(&self, partition: i32, offset: i64) -> Result<Option<BadBatch>> {
         let mut found = None;
         let read = self.with_consumer(&[(partition, Offset::Offset(offset))], |consumer| {
-            found = self.poll(consumer, PROBE_LIMIT, |id| id == partition)?.err();
+            found = self.poll(consumer, PROBE_TIMEOUT, |id| id == partition)?.err();
             // An error discards the client, which now reads on from a random offset.
             found.as_ref().map_or(Ok(()), |batch| Err(self.request().undecodable(batch)))
         });
@@ -216,6 +183,7 @@ impl Reader<'_> {
         Ok(both.map(|((id, all), remaining)| (id, (finished_except(&all, &remaining), all))).collect())
     }
 
+    /// Returns the offsets that the log of each partition has now.
     fn stored(&self) -> Result<ByPartition<Range<i64>>> {
         self.inspector.stored(self.topic, &self.inspector.partitions(self.topic)?)
     }
@@ -237,6 +205,7 @@ impl Reader<'_> {
         Ok(found.into_iter().map(|(id, letters)| (id, letters.into_values().collect())).collect())
     }
 
+    /// Passes the partition, the offset and the content of each record in `ranges` to `visit`, until that breaks.
     fn read(
         &self,
         mut ranges: ByPartition<Range<i64>>,
@@ -259,7 +228,14 @@ impl Reader<'_> {
     }
 
     /// Runs a task with a consumer that reads from `starts`, unless there are none.
-    fn with_consumer(&self, starts: &[(i32, Offset)], task: impl FnOnce(&Plain) -> Result<()>) -> Result<()> {
+    ///
+    /// Uses the broker's shared consumer, or a temporary one if another task keeps that for long. After an error, the
+    /// consumer is discarded, because its assignment and its position are unknown.
+    fn with_consumer(
+        &self,
+        starts: &[(i32, Offset)],
+        task: impl FnOnce(&StandaloneConsumer) -> Result<()>,
+    ) -> Result<()> {
         let Clients { cluster, readers, .. } = self.inspector.clients;
         if starts.is_empty() {
             return Ok(());
@@ -275,7 +251,7 @@ impl Reader<'_> {
             if !is_new.get() {
                 // The client remembers a missing permission, and the id of a topic that was deleted. An error of
                 // this request appears again in the task.
-                drop(partitions(consumer.client(), self.request(), TURN_LIMIT));
+                drop(partitions(consumer.client(), self.request(), TURN_TIMEOUT));
             }
             let check = |result: Result<(), KafkaError>| result.map_err(|error| self.request().failed(error));
             check(consumer.assign(&list(self.topic, starts.iter().copied())))?;
@@ -284,18 +260,18 @@ impl Reader<'_> {
         run().inspect_err(|_| consumer.discard())
     }
 
-    fn next(&self, consumer: &Plain, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {
-        self.poll(consumer, REQUEST_LIMIT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
+    fn next(&self, consumer: &StandaloneConsumer, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {
+        self.poll(consumer, REQUEST_TIMEOUT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
     }
 
-    /// Waits for a wanted partition. Other partitions do not extend the wait.
+    /// Waits for the next record or the end of a wanted partition. Other partitions do not extend the wait.
     fn poll(
         &self,
-        consumer: &Plain,
-        limit: Duration,
+        consumer: &StandaloneConsumer,
+        timeout: Duration,
         is_wanted: impl Fn(i32) -> bool,
     ) -> Result<Result<Next, BadBatch>> {
-        let end = after(SystemClock.now(), limit);
+        let end = after(SystemClock.now(), timeout);
         while SystemClock.now() < end && !self.inspector.stop.is_cancelled() {
             match consumer.poll(TICK) {
                 Some(Ok(record)) if is_wanted(record.partition()) => {
@@ -312,12 +288,12 @@ impl Reader<'_> {
                 },
             }
         }
-        let timeout = || self.request().failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
-        Err(consumer.context().outage().unwrap_or_else(timeout))
+        let timed_out = || self.request().failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
+        Err(consumer.context().outage().unwrap_or_else(timed_out))
     }
 
     /// Returns the error, unless it is about a connection that the client opens again.
-    fn tolerate(&self, consumer: &Plain, error: KafkaError) -> Result<()> {
+    fn tolerate(&self, consumer: &StandaloneConsumer, error: KafkaError) -> Result<()> {
         let error = self.request().failed(error);
         match error.kind() {
             ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized => {
@@ -346,6 +322,7 @@ fn unfinished(progress: &Progress) -> ByPartition<Range<i64>> {
         .collect()
 }
 
+/// Returns a checkpoint in which all offsets are finished except the remaining dead letters.
 fn finished_except(all: &Range<i64>, remaining: &Remaining) -> Checkpoint {
     let (mut checkpoint, mut start) = (Checkpoint::at(all.start), all.start);
     for &offset in remaining.keys().chain([&all.end]) {

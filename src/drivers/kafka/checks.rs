@@ -1,4 +1,9 @@
 //! Checks the topics and the permissions of a source before it joins its group.
+//!
+//! Kafka has no request that asks for a permission, so the checks send requests that the broker authorizes and then
+//! rejects. Missing access to the main topic or the dead-letter topic fails the open. Without access to the retry
+//! topic, the source opens, its retries wait in the process, and the driver repeats [`check_retries`] from time to
+//! time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +15,17 @@ use rdkafka::producer::Producer as _;
 use uuid::Uuid;
 
 use super::LOG;
-use super::admin::{MAX_BYTES, SETTINGS_LIMIT, Settings};
+use super::admin::{MAX_BYTES, Replicas, SETTINGS_TIMEOUT, Settings};
 use super::browse::Reader;
-use super::clients::Clients;
-use super::connection::{partitions, persist};
+use super::clients::{Clients, Inspector};
+use super::connection::{partitions, retry_request};
+use super::consumers::Consumers;
 use super::copies::LONGEST_DELAY;
 use super::destinations::Destinations;
 use super::errors::{CREATION_FIX, Request};
-use super::inspector::Inspector;
 use super::message::Outgoing;
 use super::names::{Role, Topic, Topics};
 use super::publisher::{Client, enqueue};
-use super::replicas::warn_of_replicas;
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -29,19 +33,19 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const CHOICES: &str = "to store dead letters elsewhere, set `dead_letter_queue` or use \
     `SourceOptions::with_dead_letter_broker`";
 
-/// The errors of the checks for the retries of a queue.
+/// The errors from checking read and write access to a retry topic. Without any, the source can use that topic.
 #[derive(Default)]
-pub(super) struct RetryRights {
+pub(super) struct RetryPermissions {
     pub(super) reading: Vec<Error>,
     writing: Option<Error>,
 }
 
-impl RetryRights {
+impl RetryPermissions {
     fn errors(&self) -> impl Iterator<Item = &Error> {
         self.reading.iter().chain(&self.writing)
     }
 
-    /// Returns the error of a check that has found out nothing.
+    /// Returns an error that leaves the permissions unknown, such as a timeout.
     pub(super) fn unknown(&self) -> Option<Error> {
         self.errors().find(|error| !is_missing(error)).cloned()
     }
@@ -58,7 +62,7 @@ pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused)
 }
 
-/// Returns `None` if the topic for retries or a permission for it is missing. Its source does without them.
+/// Returns `None` if the retry topic or a permission for it is missing. Its source does without them.
 pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if is_missing(&error) => Ok(None),
@@ -68,33 +72,36 @@ pub(super) fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
 
 /// Returns one error for everything that is missing, so that the user can fix it in one step.
 ///
-/// A source can do without the topic for retries, so the result has its errors.
+/// A source can do without the retry topic, so the result has its errors.
 pub(super) async fn inspect(
-    clients: &Arc<Clients>,
+    consumers: &Consumers,
     destinations: &Destinations,
-) -> Result<Option<RetryRights>> {
-    let Destinations { topics, elsewhere, .. } = destinations;
+) -> Result<Option<RetryPermissions>> {
+    let clients = &consumers.clients;
+    let Destinations { topics, external, .. } = destinations;
     let retries = async {
         let Topics::Queue { retries, .. } = topics else { return None };
         Some(check_retries(clients, retries).await)
     };
     let dead_letters = async {
-        match elsewhere {
-            Some(elsewhere) => elsewhere.check().await,
+        match external {
+            Some(external) => external.check().await,
             None if destinations.needs_dead_letter_topic() => check_dead_letters(clients, topics).await,
             None => Ok(()),
         }
     };
-    let (mut needed, rights, dead_letters) =
+    let (mut needed, permissions, dead_letters) =
         tokio::join!(check_reading(clients, topics.first()), retries, dead_letters);
     let has_no_place =
-        dead_letters.as_ref().is_err_and(is_missing) && rights.is_some() && elsewhere.is_none();
-    needed.extend(dead_letters.err().into_iter().chain(rights.as_ref().and_then(RetryRights::unknown)));
+        dead_letters.as_ref().is_err_and(is_missing) && permissions.is_some() && external.is_none();
+    needed.extend(
+        dead_letters.err().into_iter().chain(permissions.as_ref().and_then(RetryPermissions::unknown)),
+    );
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
-        check_settings(clients, destinations, rights.as_ref()).await?;
+        check_settings(clients, destinations, permissions.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;
-        find_session_timeouts(clients, topics).await?;
-        return Ok(rights);
+        find_session_timeouts(consumers, topics).await?;
+        return Ok(permissions);
     };
     if !is_missing(first) {
         return Err(first.clone());
@@ -103,7 +110,7 @@ pub(super) async fn inspect(
     if has_no_place {
         text = format!("{text}; {CHOICES}");
     }
-    if let Some(optional) = rights.as_ref().and_then(RetryRights::refusal) {
+    if let Some(optional) = permissions.as_ref().and_then(RetryPermissions::refusal) {
         let cause = describe([&optional]);
         let without_fix = cause.strip_suffix(CREATION_FIX).filter(|_| text.contains(CREATION_FIX));
         text = format!("{text}; also, retries would wait in memory: {}", without_fix.unwrap_or(&cause));
@@ -111,6 +118,7 @@ pub(super) async fn inspect(
     Err(first.clone().with_message(text))
 }
 
+/// Joins the distinct messages of the errors.
 fn describe<'a>(errors: impl IntoIterator<Item = &'a Error>) -> String {
     let mut texts: Vec<_> = errors.into_iter().filter_map(Error::message).collect();
     texts.sort_unstable();
@@ -118,9 +126,9 @@ fn describe<'a>(errors: impl IntoIterator<Item = &'a Error>) -> String {
     texts.join("; also, ")
 }
 
-pub(super) async fn check_retries(clients: &Arc<Clients>, topic: &Topic) -> RetryRights {
+pub(super) async fn check_retries(clients: &Arc<Clients>, topic: &Topic) -> RetryPermissions {
     let (reading, writing) = tokio::join!(check_reading(clients, topic), check_writing(clients, topic));
-    RetryRights { reading, writing: writing.err() }
+    RetryPermissions { reading, writing: writing.err() }
 }
 
 async fn check_dead_letters(clients: &Arc<Clients>, topics: &Topics) -> Result<()> {
@@ -145,7 +153,7 @@ async fn check_reading(clients: &Arc<Clients>, topic: &Topic) -> Vec<Error> {
             return Ok(Vec::from_iter(found.err()));
         }
         let allowed = inspector.check_reading(&topic);
-        // A refused group hides the answer about the topic.
+        // If the group is refused, the reply says nothing about the topic, so that needs its own check.
         let found = match (found, &allowed) {
             (Ok(()), Err(error)) if is_missing(error) => {
                 Reader { inspector, topic: &topic }.check_permission()
@@ -159,20 +167,20 @@ async fn check_reading(clients: &Arc<Clients>, topic: &Topic) -> Vec<Error> {
 
 async fn check_writing(clients: &Arc<Clients>, topic: &Topic) -> Result<()> {
     let topic = topic.clone();
-    clients.inspect("open", move |inspector| send_nothing(inspector, &topic)).await
+    clients.inspect("open", move |inspector| probe_write_permission(inspector, &topic)).await
 }
 
 /// Sends a record with an invalid value of `acks`. Kafka checks the permission first, and stores nothing.
-fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
+fn probe_write_permission(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
     let Inspector { clients: Clients { cluster, prober, .. }, stop, .. } = inspector;
     let request = Request::new("open", "Write", &topic.name, topic.role);
     // Without the topic, no producer is needed.
-    inspector.ask(topic, |client, limit| partitions(client.client(), request, limit))?;
+    inspector.ask(topic, |client, timeout| partitions(client.client(), request, timeout))?;
     let create = || cluster.client(cluster.options.prober(), ());
     let client = prober.get(&cluster.threads, create, |client: &Client| client.poll(TICK))?;
     let send = || {
-        persist(stop, |limit| {
-            partitions(client.client(), request, limit)
+        retry_request(stop, |timeout| {
+            partitions(client.client(), request, timeout)
                 .map_err(|error| client.context().refusal().unwrap_or(error))
         })?;
         // If a compatible broker stores this record after all, it deletes nothing.
@@ -194,17 +202,21 @@ fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
     })
 }
 
-/// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default applies.
-async fn find_session_timeouts(clients: &Clients, topics: &Topics) -> Result<()> {
+/// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default
+/// applies.
+async fn find_session_timeouts(
+    Consumers { clients, members, .. }: &Consumers,
+    topics: &Topics,
+) -> Result<()> {
     if clients.cluster.options.has_classic_protocol() {
         return Ok(());
     }
     let admin = clients.admin().await?;
     for Topic { group, .. } in topics.consumed() {
         if let Some(timeout) =
-            within(&SystemClock, SETTINGS_LIMIT, admin.session_timeout(group)).await.flatten()
+            within(&SystemClock, SETTINGS_TIMEOUT, admin.session_timeout(group)).await.flatten()
         {
-            clients.members.set_session_timeout(group, timeout);
+            members.set_session_timeout(group, timeout);
         }
     }
     Ok(())
@@ -231,23 +243,23 @@ async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
 async fn check_settings(
     clients: &Arc<Clients>,
     destinations: &Destinations,
-    rights: Option<&RetryRights>,
+    permissions: Option<&RetryPermissions>,
 ) -> Result<()> {
     let Topics::Queue { main, retries, dead_letters } = &destinations.topics else { return Ok(()) };
-    let retries = rights.is_some_and(|rights| rights.refusal().is_none()).then_some(retries);
+    let retries = permissions.is_some_and(|permissions| permissions.refusal().is_none()).then_some(retries);
     let copies: Vec<_> =
         retries.into_iter().chain(destinations.needs_dead_letter_topic().then_some(dead_letters)).collect();
-    within(&SystemClock, SETTINGS_LIMIT, warn_of_replicas(clients, main, &copies)).await;
+    within(&SystemClock, SETTINGS_TIMEOUT, warn_of_replicas(clients, main, &copies)).await;
     if copies.is_empty() {
         return Ok(());
     }
     let admin = clients.admin().await?;
     let all = join_all([main].iter().chain(&copies).map(|topic| admin.settings(&topic.name)));
-    let all = within(&SystemClock, SETTINGS_LIMIT, all).await.unwrap_or_default();
+    let all = within(&SystemClock, SETTINGS_TIMEOUT, all).await.unwrap_or_default();
     let Some((main, others)) = all.split_first() else { return Ok(()) };
     for (topic, settings) in copies.into_iter().zip(others) {
         if topic.role == Role::Retries
-            && let Some(millis) = limit(settings, "retention.ms")
+            && let Some(millis) = retention_limit(settings, "retention.ms")
         {
             destinations.fit_delays_to(Duration::from_millis(millis.unsigned_abs()));
         }
@@ -258,14 +270,38 @@ async fn check_settings(
     Ok(())
 }
 
+/// Warns if the loss of one broker would take records of `main` along, or if a retry or dead-letter topic is less safe
+/// than `main`.
+async fn warn_of_replicas(clients: &Arc<Clients>, main: &Topic, copies: &[&Topic]) {
+    let Some(Replicas { count, brokers: 2.. }) = clients.replicas(main).await else { return };
+    if count == 1 {
+        tracing::warn!(
+            target: LOG, topic = main.name,
+            "the topic has only one replica, so losing one broker can lose its records; add replicas with \
+             `kafka-reassign-partitions`"
+        );
+    }
+    for topic in copies {
+        if clients.replicas(topic).await.is_some_and(|own| own.count < count) {
+            tracing::warn!(
+                target: LOG, topic = topic.name, wanted = count,
+                "the retry or dead-letter topic has fewer replicas than the main topic, so a broker failure \
+                 is more likely to lose its records; add replicas with `kafka-reassign-partitions`"
+            );
+        }
+    }
+}
+
 /// Returns `retention.ms` or `retention.bytes`, if the topic deletes records at that limit.
-fn limit(settings: &Settings, name: &str) -> Option<i64> {
+fn retention_limit(settings: &Settings, name: &str) -> Option<i64> {
     let deletes = settings.0.get("cleanup.policy").is_some_and(|policy| policy.contains("delete"));
     settings.number(name).filter(|limit| deletes && *limit >= 0)
 }
 
+/// Returns a warning for each setting of a retry or dead-letter topic that can lose or refuse its records.
 fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
-    let (age, size) = (limit(settings, "retention.ms"), limit(settings, "retention.bytes"));
+    let (age, size) =
+        (retention_limit(settings, "retention.ms"), retention_limit(settings, "retention.bytes"));
     let risks = [
         (
             settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),

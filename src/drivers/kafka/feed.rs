@@ -1,39 +1,42 @@
-//! The state of one topic that a source reads. Does no I/O.
+//! The state of one topic that a source consumes, called a feed: its assigned partitions, with their records and
+//! progress.
 //!
-//! A [member](super::member) of the group adds and removes its partitions, and commits them. A [fetcher](super::fetcher)
-//! fills them with records, and the driver takes those. Each of them serves other feeds, too.
+//! Does no I/O. A [member](super::member) of the group adds and removes the partitions, and commits them. A
+//! [fetcher](super::fetcher) fills them with records, and the driver takes and settles those. The watcher in
+//! [`consumers`](super::consumers) checks the topic after an error. Each of them runs on its own thread or task, and
+//! serves other feeds, too.
 
 mod assignment;
 mod partition;
-mod shares;
-mod token;
 
 use std::iter::once;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
 use std::time::SystemTime;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-pub(super) use partition::{Flow, Partition, Polled, Room};
-pub(super) use shares::Shares;
-pub(super) use token::{Ownership, Token};
-
 use self::assignment::Assignment;
 use super::LOG;
 use super::checkpoint::Checkpoint;
 use super::destinations::Destinations;
-use super::inspector::ByPartition;
 use super::message::Incoming;
-use super::names::Topic;
+use super::names::{ByPartition, Topic};
 use crate::clock::{Clock, SystemClock};
 use crate::engine::WaitingRetry;
 use crate::error::{Error, ErrorKind, Result};
 
-/// Lock the `assignment` before any other field.
+pub(super) use assignment::Shares;
+pub(super) use partition::{Budget, Corruption, Flow, Ownership, Partition, Polled, Token};
+
+/// One consumed topic.
+///
+/// Lock `assignment` before any other field. `is_closed` changes only under that lock, so a closed feed gets no new
+/// partition.
 pub(super) struct Feed {
     pub(super) topic: Topic,
     pub(super) destinations: Arc<Destinations>,
@@ -43,23 +46,25 @@ pub(super) struct Feed {
     pub(super) skipped_partitions: AtomicI32,
     /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
     pub(super) skips_retries: AtomicBool,
-    /// True if a client has reported an error that may be about this topic. The [watcher](super::watcher) finds out.
-    pub(super) is_suspect: AtomicBool,
+    /// True if a client has reported an error that may be about this topic. The watcher then checks the topic.
+    pub(super) needs_check: AtomicBool,
     /// The partitions whose records Kafka does not deliver, as the watcher has last found them.
-    pub(super) withheld: Mutex<Vec<i32>>,
+    pub(super) stalled_partitions: Mutex<Vec<i32>>,
     assignment: Mutex<Assignment>,
     /// The reason why the topic cannot be read.
     fault: Mutex<Option<Error>>,
-    /// The number of faults that have ended, and of new ids. A client remembers both until it asks for the topic again.
-    repairs: AtomicU32,
+    /// Counts the faults that have ended, and the times that the topic was recreated. A client caches both, so the
+    /// fetcher and the member compare this number to know when to ask for the topic again.
+    recoveries: AtomicU32,
     identity: Mutex<Identity>,
     is_closed: AtomicBool,
+    /// True if a partition was removed after the close without its progress being committed.
     has_missed_last_commit: AtomicBool,
     /// Wakes the driver when a fetch may find something.
     arrived: Arc<Notify>,
 }
 
-/// The difference between a topic and earlier ones with its name.
+/// What tells a topic from earlier ones with the same name, so that their commits do not skip its records.
 #[derive(Default)]
 struct Identity {
     /// The ids that the topic has had, with the present one last.
@@ -67,7 +72,7 @@ struct Identity {
     /// The last offsets that the member has sent for partitions that it no longer has.
     sent_before_loss: ByPartition<i64>,
     /// The same, once a new id has shown that they were for an earlier topic.
-    void_commits: ByPartition<i64>,
+    stale_commits: ByPartition<i64>,
 }
 
 impl Feed {
@@ -83,11 +88,11 @@ impl Feed {
             partition_count,
             skipped_partitions: 0.into(),
             skips_retries: false.into(),
-            is_suspect: false.into(),
-            withheld: Mutex::default(),
+            needs_check: false.into(),
+            stalled_partitions: Mutex::default(),
             assignment: Mutex::default(),
             fault: Mutex::default(),
-            repairs: 0.into(),
+            recoveries: 0.into(),
             identity: Mutex::default(),
             is_closed: false.into(),
             has_missed_last_commit: false.into(),
@@ -115,7 +120,7 @@ impl Feed {
             assignment.partitions.insert(id, partition);
             let mut identity = self.identity.lock();
             identity.sent_before_loss.remove(&id);
-            identity.void_commits.remove(&id);
+            identity.stale_commits.remove(&id);
         }
     }
 
@@ -173,6 +178,7 @@ impl Feed {
         self.wake_driver();
     }
 
+    /// Restarts a partition whose log has lost the offsets from `end` on.
     pub(super) fn truncate(&self, id: i32, end: i64) {
         if let Some(partition) = self.assignment().partitions.get_mut(&id) {
             partition.truncate(end);
@@ -195,8 +201,13 @@ impl Feed {
     }
 
     /// Puts records in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&self, room: &mut Room, shares: Option<&mut Shares>, tokens: &mut Vec<Token>) -> bool {
-        self.assignment().take(room, shares, tokens, SystemClock.wall())
+    pub(super) fn take(
+        &self,
+        budget: &mut Budget,
+        shares: Option<&mut Shares>,
+        tokens: &mut Vec<Token>,
+    ) -> bool {
+        self.assignment().take(budget, shares, tokens, SystemClock.wall())
     }
 
     pub(super) fn next_due(&self) -> Option<SystemTime> {
@@ -242,8 +253,8 @@ impl Feed {
         self.fault.lock().clone()
     }
 
-    pub(super) fn repairs(&self) -> u32 {
-        self.repairs.load(SeqCst)
+    pub(super) fn recoveries(&self) -> u32 {
+        self.recoveries.load(SeqCst)
     }
 
     /// Notes that the topic cannot be read. If it is missing, its partitions get no further commit.
@@ -275,9 +286,9 @@ impl Feed {
             return;
         }
         let sent = take(&mut identity.sent_before_loss);
-        identity.void_commits.extend(sent);
+        identity.stale_commits.extend(sent);
         self.skipped_partitions.store(0, SeqCst);
-        self.repairs.fetch_add(1, SeqCst);
+        self.recoveries.fetch_add(1, SeqCst);
         for (id, partition) in &mut assignment.partitions {
             let was_revoked = partition.ownership.is_revoked();
             partition.truncate(0);
@@ -288,20 +299,22 @@ impl Feed {
         }
     }
 
-    /// Returns true if the commit of one of these partitions may be from this member, and so for an earlier topic.
-    pub(super) fn has_had(&self, partitions: &[i32]) -> bool {
+    /// Returns true if this member has lost one of these partitions, so that their commit may be its own, for an
+    /// earlier topic.
+    pub(super) fn has_owned(&self, partitions: &[i32]) -> bool {
         partitions.iter().any(|id| self.identity.lock().sent_before_loss.contains_key(id))
     }
 
-    pub(super) fn repair(&self) {
+    /// Notes that the topic can be read again.
+    pub(super) fn recover(&self) {
         if self.fault.lock().take().is_some() {
-            self.repairs.fetch_add(1, SeqCst);
+            self.recoveries.fetch_add(1, SeqCst);
         }
     }
 
     /// Returns true if this member has committed the offset for an earlier topic with the same name.
-    pub(super) fn is_void(&self, partition: i32, commit: &Checkpoint) -> bool {
-        self.identity.lock().void_commits.get(&partition) == Some(&commit.offset())
+    pub(super) fn is_stale_commit(&self, partition: i32, commit: &Checkpoint) -> bool {
+        self.identity.lock().stale_commits.get(&partition) == Some(&commit.offset())
     }
 
     pub(super) fn is_closed(&self) -> bool {

@@ -1,4 +1,7 @@
-//! Fetches the records of several feeds with one client.
+//! Fetches the records of several topics with one client, on one thread.
+//!
+//! The state of each consumed topic is a [`Feed`], to which the group member adds the assigned partitions. The fetcher
+//! makes its client follow those, and pushes the polled records into the feed, where the driver takes them.
 //!
 //! This client joins no group, because librdkafka stops all partitions of a member while any of them moves.
 
@@ -13,11 +16,10 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::Clients;
-use super::connection::persist;
+use super::clients::{Clients, Inspector, StandaloneConsumer, list};
+use super::connection::retry_request;
 use super::errors::Request;
 use super::feed::{Feed, Flow, Ownership, Polled};
-use super::inspector::{Inspector, Plain, list};
 use super::message::read;
 use super::names::{Role, Topic};
 use super::packed::{Block, Packed};
@@ -30,12 +32,12 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 /// The size of the records that are passed to the driver at once.
 const BATCH: usize = 256 << 10;
 
-/// The time between two reviews, and that before a client is replaced after an error.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two checks of the connection and the positions, and the pause before a failed client is replaced.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest time for which a topic that has enough records holds up the other partitions.
-const PATIENCE: Duration = Duration::from_millis(100);
+const BACKPRESSURE_WAIT: Duration = Duration::from_millis(100);
 
 /// The fetchers of a broker.
 #[derive(Default)]
@@ -47,11 +49,13 @@ pub(super) struct Fetcher {
     thread: Thread,
 }
 
+/// The state that the thread shares with the sources.
 struct Shared {
     /// The first topic. librdkafka asks for a group, so the client has that of this topic.
     main: Topic,
     /// No two open feeds have the same topic, because a client has one position in each partition.
     feeds: Mutex<Vec<Arc<Feed>>>,
+    /// The reason why no records arrive.
     failure: Mutex<Option<Error>>,
 }
 
@@ -115,19 +119,20 @@ impl Shared {
 fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     let (cluster, inspector) = (&clients.cluster, Inspector::new(clients, "receive", stop));
     while !stop.is_cancelled() {
-        let fetched =
-            cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer: Arc<Plain>| {
+        let fetched = cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(
+            |consumer: Arc<StandaloneConsumer>| {
                 let session = Session {
                     consumer: &consumer,
                     inspector,
                     shared,
                     topics: HashMap::new(),
-                    review_at: SystemClock.now(),
+                    check_at: SystemClock.now(),
                     is_drained: true,
                 };
                 let diverted = consumer.context().logs.divert(consumer.client(), || session.run(stop));
                 diverted.map_err(|error| Request::read("receive", &shared.main).failed(error))?
-            });
+            },
+        );
         for feed in shared.feeds.lock().iter() {
             feed.assignment().partitions.values_mut().for_each(|partition| partition.flow = Flow::Stopped);
         }
@@ -138,22 +143,25 @@ fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     }
 }
 
-/// A feed, as one client sees it.
-struct Served {
+/// The state that one client has for a feed.
+struct FetchedTopic {
     feed: Arc<Feed>,
     /// The partitions that the client fetches.
     assigned: Vec<Arc<Ownership>>,
+    /// The records of the current poll, until they are pushed into the feed.
     polled: Vec<Polled>,
     block: Block,
-    repairs: u32,
+    /// The feed's count when this client started on it. If that changes, the client is replaced.
+    recoveries: u32,
 }
 
+/// The life of one client.
 struct Session<'a> {
-    consumer: &'a Plain,
+    consumer: &'a StandaloneConsumer,
     inspector: Inspector<'a>,
     shared: &'a Shared,
-    topics: HashMap<String, Served>,
-    review_at: Instant,
+    topics: HashMap<String, FetchedTopic>,
+    check_at: Instant,
     /// True if the last poll has left the client without records.
     is_drained: bool,
 }
@@ -165,7 +173,7 @@ impl Session<'_> {
             let has_enough = self.wait_for_room();
             self.follow_feeds()?;
             // The client remembers the fault of a topic, and the offsets of one that was deleted.
-            if self.topics.values().any(|served| served.repairs != served.feed.repairs()) {
+            if self.topics.values().any(|served| served.recoveries != served.feed.recoveries()) {
                 return Ok(());
             }
             let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
@@ -175,10 +183,10 @@ impl Session<'_> {
                 return self.stop_at(&batch);
             }
             polled.or_else(|error| self.note(error))?;
-            if self.review_at <= SystemClock.now() {
-                self.pass_markers()?;
-                self.review_connection()?;
-                self.review_at = after(SystemClock.now(), REVIEW_INTERVAL);
+            if self.check_at <= SystemClock.now() {
+                self.skip_transaction_markers()?;
+                self.check_connection()?;
+                self.check_at = after(SystemClock.now(), CHECK_INTERVAL);
             }
         }
         Ok(())
@@ -188,7 +196,7 @@ impl Session<'_> {
     fn wait_for_room(&self) -> bool {
         let mut feeds = self.topics.values().map(|served| &served.feed);
         let Some(full) = feeds.find(|feed| feed.assignment().is_worth_waiting_for()) else { return false };
-        let end = after(SystemClock.now(), PATIENCE);
+        let end = after(SystemClock.now(), BACKPRESSURE_WAIT);
         while !full.assignment().runs_low() {
             let Some(left) = end.checked_duration_since(SystemClock.now()) else {
                 let is_alone = self.topics.values().map(|served| served.assigned.len()).sum::<usize>() == 1;
@@ -205,14 +213,15 @@ impl Session<'_> {
         let consumer = self.consumer;
         let mut feeds = self.shared.feeds.lock();
         feeds.retain(|feed| !feed.is_closed());
-        // A closed feed makes way for the next one with its topic below.
+        // A closed feed is removed from `topics` below, so that the next round can add a new one for its topic.
         let new = feeds.iter().filter(|feed| !self.topics.contains_key(&feed.topic.name));
         let new: Vec<_> = new.cloned().collect();
         drop(feeds);
         for feed in new {
-            let (assigned, polled, block, repairs) =
-                (Vec::new(), Vec::new(), Block::default(), feed.repairs());
-            self.topics.insert(feed.topic.name.clone(), Served { feed, assigned, polled, block, repairs });
+            let (assigned, polled, block, recoveries) =
+                (Vec::new(), Vec::new(), Block::default(), feed.recoveries());
+            self.topics
+                .insert(feed.topic.name.clone(), FetchedTopic { feed, assigned, polled, block, recoveries });
         }
         for served in self.topics.values_mut() {
             let followed =
@@ -231,7 +240,7 @@ impl Session<'_> {
         self.is_drained = false;
         // Records of one topic come in runs, so each run needs one search.
         while let Some(first) = next.take() {
-            let Some(Served { feed, polled, block, .. }) = self.topics.get_mut(first.topic()) else {
+            let Some(FetchedTopic { feed, polled, block, .. }) = self.topics.get_mut(first.topic()) else {
                 return Ok(());
             };
             // The other topics have records that are skipped or wait for long, so a few would keep many blocks.
@@ -265,14 +274,17 @@ impl Session<'_> {
             );
         }
         for (topic, rewrite) in context.signals.take_rewrites() {
-            let Some(Served { feed, .. }) = self.topics.get(&topic) else { continue };
+            let Some(FetchedTopic { feed, .. }) = self.topics.get(&topic) else { continue };
             match rewrite {
                 Rewrite::Truncated { partition, end } => feed.truncate(partition, end),
                 // The client can have known the topic for longer than the feed.
-                Rewrite::Recreated => persist(self.inspector.stop, |_| self.inspector.identify(&[feed]))?,
+                Rewrite::Recreated => {
+                    retry_request(self.inspector.stop, |_| self.inspector.identify(&[feed]))?
+                }
             }
         }
-        for Served { feed, polled, .. } in self.topics.values_mut().filter(|served| !served.polled.is_empty())
+        for FetchedTopic { feed, polled, .. } in
+            self.topics.values_mut().filter(|served| !served.polled.is_empty())
         {
             feed.push(polled.drain(..));
         }
@@ -280,7 +292,7 @@ impl Session<'_> {
     }
 
     /// Lets the commit reach the end of a partition whose last offsets belong to transactions.
-    fn pass_markers(&self) -> Result<()> {
+    fn skip_transaction_markers(&self) -> Result<()> {
         let positions = self.consumer.position();
         let positions =
             positions.map_err(|error| Request::read("receive", &self.shared.main).failed(error))?;
@@ -296,6 +308,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Stops the partition that has a corrupt batch. Returns an error if the batch is intact when it is read again.
     fn stop_at(&self, batch: &BadBatch) -> Result<()> {
         let feeds = self.topics.values().map(|served| &*served.feed);
         if corruption::locate(self.inspector, feeds, batch)? {
@@ -309,6 +322,7 @@ impl Session<'_> {
         Err(Error::new(ErrorKind::Other, "receive").with_message(text))
     }
 
+    /// Handles the error of a poll. Returns an error if the client must be replaced.
     fn note(&self, cause: KafkaError) -> Result<()> {
         let request = Request::read("receive", &self.shared.main);
         if let Some((code, _)) = self.consumer.client().fatal_error() {
@@ -320,9 +334,9 @@ impl Session<'_> {
             (Some(Code::GroupAuthorizationFailed), _) => {}
             // The error does not name its topic.
             (Some(Code::TopicAuthorizationFailed), _) | (_, ErrorKind::NotFound) => {
-                self.topics.values().for_each(|served| served.feed.is_suspect.store(true, SeqCst));
+                self.topics.values().for_each(|served| served.feed.needs_check.store(true, SeqCst));
             }
-            // The review reports it if no other broker answers.
+            // `check_connection` reports it if no other broker replies.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => {
                 let (group, cause) = (&self.shared.main.group, code.unwrap_or(Code::Unknown));
@@ -335,7 +349,7 @@ impl Session<'_> {
     }
 
     /// Reports an outage, and finds out if it is over.
-    fn review_connection(&self) -> Result<()> {
+    fn check_connection(&self) -> Result<()> {
         let context = self.consumer.context();
         context.check_certificates()?;
         if context.probe(self.consumer.client(), "consume", Some(&self.shared.main.name)) {
@@ -348,8 +362,8 @@ impl Session<'_> {
     }
 }
 
-impl Served {
-    fn stop_revoked(&mut self, consumer: &Plain) -> KafkaResult<()> {
+impl FetchedTopic {
+    fn stop_revoked(&mut self, consumer: &StandaloneConsumer) -> KafkaResult<()> {
         let revoked = self.assigned.extract_if(.., |ownership| ownership.is_revoked());
         let revoked: Vec<_> = revoked.map(|ownership| (ownership.partition, Offset::Invalid)).collect();
         if revoked.is_empty() {
@@ -361,7 +375,8 @@ impl Served {
         consumer.resume(&revoked)
     }
 
-    fn follow(&mut self, consumer: &Plain, is_drained: bool) -> KafkaResult<()> {
+    /// Assigns the new partitions at their positions, and applies the feed's pauses.
+    fn follow(&mut self, consumer: &StandaloneConsumer, is_drained: bool) -> KafkaResult<()> {
         let (topic, mut starts) = (&self.feed.topic, Vec::new());
         let mut assignment = self.feed.assignment();
         let (pause, resume) = assignment.update_pauses(is_drained);

@@ -1,4 +1,7 @@
-//! Gets passwords and tokens for the threads of clients. Each call blocks.
+//! Gets SASL passwords and OAuth tokens for the threads of librdkafka clients.
+//!
+//! The user's credentials function is async, so it runs on the Tokio runtime while the calling thread blocks. Never
+//! call into this file from an async task.
 
 use std::ffi::CString;
 use std::ops::Range;
@@ -11,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::message::millis;
+use super::native::ClientToken;
 use super::options::Sasl;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -19,8 +23,8 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::connection::Credentials;
 use crate::network::url::{invalid, wrong_value};
 
-/// The time limit for the runtime. The credentials function has a shorter one.
-const LIMIT: Duration = Duration::from_secs(12);
+/// The longest wait for the Tokio runtime to run the credentials function, which has a shorter timeout of its own.
+const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The assumed lifetime of a token that is no JWT.
 const LIFETIME: Duration = Duration::from_secs(300);
@@ -31,13 +35,15 @@ const CLIENT_LIFETIME: Duration = Duration::from_secs(30);
 /// The parameter with the SASL extensions. librdkafka reads it only for its own OIDC client.
 pub(super) const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 
+/// The credentials that all clients of a broker share. No lock is held while the credentials function runs.
 pub(super) struct Login {
     endpoint: Arc<Endpoint>,
     runtime: Handle,
     extensions: Vec<CString>,
     /// The token that all clients share.
     token: Mutex<Option<Token>>,
-    /// The time in which a token has expired, and a client may still use it.
+    /// The period in which a client may still log in with a token that has expired. A refusal in it counts as
+    /// transient.
     overdue: Mutex<Option<Range<SystemTime>>>,
 }
 
@@ -46,15 +52,6 @@ struct Token {
     text: String,
     renew_at: SystemTime,
     expires_at: SystemTime,
-}
-
-/// A token, as a client gets it.
-pub(super) struct ClientToken<'a> {
-    pub(super) text: String,
-    /// In milliseconds since the Unix epoch.
-    pub(super) expires_at_ms: i64,
-    /// Keys and values in turn.
-    pub(super) extensions: &'a [CString],
 }
 
 impl Login {
@@ -96,7 +93,7 @@ impl Login {
 
     /// Records that a client gets a token. It may log in with that until it has the next one.
     fn note_use(&self, expires_at: SystemTime, now: SystemTime) {
-        let last_use = now + CLIENT_LIFETIME + LIMIT;
+        let last_use = now + CLIENT_LIFETIME + TIMEOUT;
         if expires_at < last_use {
             let mut overdue = self.overdue.lock();
             let earlier = overdue.take().filter(|earlier| now < earlier.end);
@@ -110,10 +107,12 @@ impl Login {
         self.overdue.lock().as_ref().is_some_and(|overdue| overdue.contains(&SystemClock.wall()))
     }
 
+    /// Makes the next call get a new token, after a broker has refused this one.
     pub(super) fn forget_token(&self) {
         *self.token.lock() = None;
     }
 
+    /// Returns the cached token, or a new one if that is due. If the renewal fails, an unexpired token is still used.
     fn valid_token(&self) -> Result<Token> {
         let (mut cached, now) = (self.token.lock(), SystemClock.wall());
         let last = cached.clone().filter(|token| now < token.expires_at);
@@ -121,7 +120,7 @@ impl Login {
             return Ok(token.clone());
         }
         // The other clients go on with the last token, so a slow function holds up only this one.
-        *cached = last.clone().map(|token| Token { renew_at: now + LIMIT, ..token });
+        *cached = last.clone().map(|token| Token { renew_at: now + TIMEOUT, ..token });
         drop(cached);
         match (self.new_token(now), last) {
             (Ok(token), _) => Ok(self.token.lock().insert(token).clone()),
@@ -153,7 +152,7 @@ impl Login {
         let ((sender, result), endpoint) = (mpsc::sync_channel(1), Arc::clone(&self.endpoint));
         let _task =
             AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
-        result.recv_timeout(LIMIT).map_err(|_| {
+        result.recv_timeout(TIMEOUT).map_err(|_| {
             let text =
                 "the credentials function panicked or did not return in time; check that function, and that \
                  the Tokio runtime is running and not blocked";

@@ -1,23 +1,21 @@
-//! A member of a consumer group. It gets the partitions of one or more feeds, and commits them. It fetches no records.
+//! The members of consumer groups. A member gets partitions for its topics, and commits them. It fetches no records.
 //!
-//! One thread polls (`session`, `rebalance`), and another one commits (`committer`), because each can block for a whole
-//! rebalance. A third one watches the session timeout (`lease`).
+//! The state of each consumed topic is a [`Feed`]. This file decides which feeds share a member, and has the handle
+//! that sources use. The member itself runs in `session`, on three threads: one polls and another one commits, because
+//! each can block for a whole rebalance, and a third one watches the session timeout.
 
-mod committer;
-mod lease;
-mod orphans;
-mod rebalance;
 mod session;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::mem::take;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::{oneshot, watch};
 
-use self::committer::Requests;
 use super::LOG;
 use super::clients::Clients;
 use super::feed::Feed;
@@ -27,61 +25,20 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
-const JOIN_LIMIT: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time without a reply from the coordinator that counts as an outage. A new one is elected sooner.
-const SILENCE_LIMIT: Duration = Duration::from_secs(15);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The members of a broker.
+/// The group members that one `Broker` runs.
 #[derive(Default)]
 pub(super) struct Members {
+    /// The members that can take further feeds. Lock this before a member's `attached_feeds`.
     all: Mutex<Vec<Weak<Member>>>,
     /// The number of sources that are about to join. A member waits for them, so that all cause one rebalance.
-    opening: AtomicUsize,
+    opening: Arc<AtomicUsize>,
     /// The session timeouts that the cluster has reported, by group.
     session_timeouts: Mutex<HashMap<String, Duration>>,
-}
-
-/// Counts a source as about to join, until this is dropped.
-pub(super) struct Opening<'a>(&'a Members);
-
-/// A running member. Dropping this makes it leave its group.
-pub(super) struct Member {
-    shared: Arc<Shared>,
-    thread: Thread,
-    /// True if the group had already accepted a member of this broker for other topics.
-    follows_another: bool,
-}
-
-/// The state that the threads of a member share with the sources.
-struct Shared {
-    /// The first topic, which decides about the group and the settings.
-    first: Topic,
-    roster: Mutex<Roster>,
-    status: watch::Sender<Status>,
-    commits: Requests,
-    /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
-    revoking_since: Mutex<Option<Instant>>,
-    resigns: AtomicBool,
-    session_timeout: Duration,
-    /// True while the group may have given the partitions to other members.
-    is_expired: AtomicBool,
-}
-
-/// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
-struct Roster {
-    feeds: Vec<Arc<Feed>>,
-    changed_at: Instant,
-    /// The number of feeds that are not [detached](Member::detach). At 0, the member takes no new one.
-    attached: usize,
-}
-
-#[derive(Clone)]
-enum Status {
-    Joining,
-    Joined,
-    /// The member keeps trying, unless it has ended.
-    Failing(Error),
 }
 
 impl Members {
@@ -106,12 +63,12 @@ impl Members {
         let mut siblings = Vec::from_iter(all.iter().filter_map(Weak::upgrade));
         siblings.retain(|member| is_shared && member.could_serve(topic));
         if let Some(member) = choose(&siblings, feed, options.max_members) {
-            let mut roster = member.shared.roster.lock();
+            let mut attached_feeds = member.shared.attached_feeds.lock();
             // Its last source can have closed meanwhile.
-            if roster.attached > 0 {
-                roster.feeds.push(Arc::clone(feed));
-                roster.changed_at = now;
-                roster.attached += 1;
+            if attached_feeds.attached > 0 {
+                attached_feeds.feeds.push(Arc::clone(feed));
+                attached_feeds.changed_at = now;
+                attached_feeds.attached += 1;
                 return Ok(Arc::clone(member));
             }
         }
@@ -119,11 +76,16 @@ impl Members {
             siblings.iter().any(|member| matches!(*member.shared.status.borrow(), Status::Joined));
         let shared = Arc::new(Shared {
             first: topic.clone(),
-            roster: Mutex::new(Roster { feeds: vec![Arc::clone(feed)], changed_at: now, attached: 1 }),
+            attached_feeds: Mutex::new(AttachedFeeds {
+                feeds: vec![Arc::clone(feed)],
+                changed_at: now,
+                attached: 1,
+            }),
             status: watch::Sender::new(Status::Joining),
-            commits: Requests::default(),
+            commits: CommitRequests::default(),
+            opening: Arc::clone(&self.opening),
             revoking_since: Mutex::default(),
-            resigns: false.into(),
+            must_leave: false.into(),
             session_timeout: self
                 .session_timeouts
                 .lock()
@@ -159,8 +121,11 @@ fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Op
         "the topic shares a group member with other topics, so its partitions may be spread unevenly across \
          processes; for an even spread, raise `max_members` in the URL"
     );
-    members.iter().min_by_key(|member| member.shared.roster.lock().attached)
+    members.iter().min_by_key(|member| member.shared.attached_feeds.lock().attached)
 }
+
+/// Counts a source as about to join, until this is dropped.
+pub(super) struct Opening<'a>(&'a Members);
 
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
@@ -168,49 +133,21 @@ impl Drop for Opening<'_> {
     }
 }
 
-impl Shared {
-    fn feeds(&self) -> Vec<Arc<Feed>> {
-        self.roster.lock().feeds.clone()
-    }
-
-    fn failure(&self) -> Option<Error> {
-        match &*self.status.borrow() {
-            Status::Failing(error) => Some(error.clone()),
-            Status::Joining | Status::Joined => None,
-        }
-    }
-
-    fn lost_coordinator(&self) -> Error {
-        let text = "the group coordinator is not responding; check that a majority of the brokers and \
-            controllers are running";
-        Error::new(ErrorKind::Disconnected, "receive")
-            .with_message(text)
-            .with_context("group", &self.first.group)
-    }
-
-    /// Returns an error if the session is held up by a commit that gets no reply.
-    fn stalled_revocation(&self) -> Option<Error> {
-        let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
-        (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
-    }
-
-    fn fail(&self, error: Error) {
-        self.status.send_replace(Status::Failing(error));
-        self.feeds().iter().for_each(|feed| feed.wake_driver());
-    }
-
-    /// Lets the watcher find the topic of an error that names none.
-    fn suspect_all(&self) {
-        self.feeds().iter().for_each(|feed| feed.is_suspect.store(true, SeqCst));
-    }
+/// A running member. Dropping this makes it leave its group.
+pub(super) struct Member {
+    shared: Arc<Shared>,
+    thread: Thread,
+    /// True if the group had already accepted a member of this broker for other topics.
+    follows_another: bool,
 }
 
 impl Member {
+    /// Returns true if this member is healthy, is in the topic's group, and does not have the topic yet.
     fn could_serve(&self, topic: &Topic) -> bool {
-        let roster = self.shared.roster.lock();
+        let attached_feeds = self.shared.attached_feeds.lock();
         self.shared.first.group == topic.group
-            && roster.attached > 0
-            && roster.feeds.iter().all(|feed| feed.topic.name != topic.name)
+            && attached_feeds.attached > 0
+            && attached_feeds.feeds.iter().all(|feed| feed.topic.name != topic.name)
             && self.health().is_ok()
     }
 
@@ -230,7 +167,7 @@ impl Member {
             Status::Failing(error) => !error.is_transient(),
         };
         let mut changes = self.shared.status.subscribe();
-        if within(&SystemClock, JOIN_LIMIT, changes.wait_for(is_decided)).await.is_none() {
+        if within(&SystemClock, JOIN_TIMEOUT, changes.wait_for(is_decided)).await.is_none() {
             let group = &self.shared.first.group;
             tracing::warn!(
                 target: LOG, group,
@@ -266,9 +203,10 @@ impl Member {
 
     /// Notes that one of its feeds is closed. Returns true if it was the last one.
     pub(super) fn detach(&self) -> bool {
-        let mut roster = self.shared.roster.lock();
-        (roster.changed_at, roster.attached) = (SystemClock.now(), roster.attached.saturating_sub(1));
-        roster.attached == 0
+        let mut attached_feeds = self.shared.attached_feeds.lock();
+        (attached_feeds.changed_at, attached_feeds.attached) =
+            (SystemClock.now(), attached_feeds.attached.saturating_sub(1));
+        attached_feeds.attached == 0
     }
 
     /// Commits, and leaves the group.
@@ -277,7 +215,114 @@ impl Member {
     }
 
     /// Leaves the group even as a static member, because no restart follows.
-    pub(super) fn resign(&self) {
-        self.shared.resigns.store(true, SeqCst);
+    pub(super) fn force_leave(&self) {
+        self.shared.must_leave.store(true, SeqCst);
+    }
+}
+
+/// The state that the threads of a member share with the sources.
+struct Shared {
+    /// The first topic, which decides about the group and the settings.
+    first: Topic,
+    attached_feeds: Mutex<AttachedFeeds>,
+    status: watch::Sender<Status>,
+    commits: CommitRequests,
+    /// The counter in [`Members`] of the sources that are about to join.
+    opening: Arc<AtomicUsize>,
+    /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
+    revoking_since: Mutex<Option<Instant>>,
+    /// True if even a static member must leave its group when it stops.
+    must_leave: AtomicBool,
+    session_timeout: Duration,
+    /// True while the group may have given the partitions to other members.
+    is_expired: AtomicBool,
+}
+
+/// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
+struct AttachedFeeds {
+    feeds: Vec<Arc<Feed>>,
+    changed_at: Instant,
+    /// The number of feeds that are not [detached](Member::detach). At 0, the member takes no new one.
+    attached: usize,
+}
+
+#[derive(Clone)]
+enum Status {
+    Joining,
+    Joined,
+    /// The member keeps trying, unless it has ended.
+    Failing(Error),
+}
+
+impl Shared {
+    fn feeds(&self) -> Vec<Arc<Feed>> {
+        self.attached_feeds.lock().feeds.clone()
+    }
+
+    fn failure(&self) -> Option<Error> {
+        match &*self.status.borrow() {
+            Status::Failing(error) => Some(error.clone()),
+            Status::Joining | Status::Joined => None,
+        }
+    }
+
+    fn lost_coordinator(&self) -> Error {
+        let text = "the group coordinator is not responding; check that a majority of the brokers and \
+            controllers are running";
+        Error::new(ErrorKind::Disconnected, "receive")
+            .with_message(text)
+            .with_context("group", &self.first.group)
+    }
+
+    /// Returns an error if the session is held up by a commit that gets no reply.
+    fn stalled_revocation(&self) -> Option<Error> {
+        let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
+        (waited.min(self.commits.age()) >= SILENCE_TIMEOUT).then(|| self.lost_coordinator())
+    }
+
+    fn fail(&self, error: Error) {
+        self.status.send_replace(Status::Failing(error));
+        self.feeds().iter().for_each(|feed| feed.wake_driver());
+    }
+
+    /// Asks the watcher to check all topics, after an error that names none.
+    fn request_checks(&self) {
+        self.feeds().iter().for_each(|feed| feed.needs_check.store(true, SeqCst));
+    }
+}
+
+type Waiter = oneshot::Sender<Result<()>>;
+
+/// The callers that wait for the next commit. The committer thread sleeps on `changed`, and replies to them.
+#[derive(Default)]
+struct CommitRequests {
+    waiters: Mutex<Vec<Waiter>>,
+    changed: Condvar,
+    /// The start of the first commit that has not succeeded yet.
+    pending_since: Mutex<Option<Instant>>,
+    /// The error of the last commit.
+    failure: Mutex<Option<Error>>,
+}
+
+impl CommitRequests {
+    /// Starts a commit now, and returns its result.
+    fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
+        let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
+        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.push(waiter);
+        self.changed.notify_one();
+        async { result.await.map_err(|_| panicked())? }
+    }
+
+    /// Returns the time for which the member has waited for the coordinator to reply.
+    fn age(&self) -> Duration {
+        self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
+    }
+
+    /// Blocks until a commit is requested or `interval` has passed. Returns the callers that get its result.
+    fn next(&self, interval: Duration) -> Vec<Waiter> {
+        let mut waiters = self.waiters.lock();
+        self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);
+        take(&mut waiters)
     }
 }

@@ -1,16 +1,23 @@
 //! Converts between messages and records. Does no I/O.
 //!
-//! The record that deletes another program's dead letter has its offset as the UUID, and an empty value instead of null.
+//! There are three kinds of records. An original is in a main topic, where other programs read it, so it keeps the
+//! message's key. A copy is a retry or a dead letter: its key is `windlass:<UUID>`, and headers have the original key,
+//! its owner, its attempt and its due time. A deletion has the key of the dead letter that it deletes, and a null
+//! value.
+//!
+//! This is a stored format: records that earlier releases have written must stay readable.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use super::names::{Role, Topic};
 use super::packed::{Packed, RawHeader};
-use super::record::{KEY, Record, TOMBSTONE};
 use crate::broker::Copying;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
@@ -22,10 +29,14 @@ const CONTENT_ENCODING: &str = "content-encoding";
 
 const ID: &str = "windlass-id";
 const CORRELATION_ID: &str = "windlass-correlation-id";
+/// The header with a JSON list of the headers whose values are JSON, because they are neither text nor bytes.
 const JSON_HEADERS: &str = "windlass-json-headers";
+/// The header with the [owner](Topic::owner) of a copy.
 const OWNER: &str = "windlass-owner";
 const ATTEMPT: &str = "windlass-attempt";
+/// The header with the end of a copy's delay, in milliseconds since the Unix epoch.
 const DUE: &str = "windlass-due";
+/// The header with the position of a copy's first record, as `<partition>:<offset>:<timestamp in ms, or -1>`.
 const ORIGIN: &str = "windlass-origin";
 
 /// The header with the topic for which [`ID`] was set. Other programs copy headers to their own records, which must not
@@ -41,11 +52,27 @@ const TIMESTAMP: &str = "windlass-timestamp";
 /// The header of a [dead letter](crate::source::DeadLetter) with the queue in which it has failed.
 const ORIGIN_QUEUE: &str = "windlass-origin-queue";
 
-/// The headers that a handler does not see.
+/// The headers that a handler does not see. The callers of [`private_headers`] depend on this order.
 const PRIVATE: [&str; 8] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DUE, ORIGIN, ID_TOPIC];
 
 /// The start of the key of a copy. A UUID follows, so compaction never takes one copy for a newer version of another.
 const COPY_PREFIX: &str = "windlass:";
+
+/// The header of a message that stands for the key of its record. A received key is text if it is UTF-8, or else bytes.
+///
+/// ```
+/// let message = windlass::Message::new("{}").with_header(windlass::kafka::KEY, "customer-7");
+/// ```
+pub const KEY: &str = Message::KEY;
+
+/// The header that is `true` if the value of a record is null. The body is then empty, and its JSON is `null`.
+///
+/// ```
+/// use windlass::kafka::{KEY, TOMBSTONE};
+///
+/// let deletion = windlass::Message::new("").with_header(KEY, "customer-7").with_header(TOMBSTONE, true);
+/// ```
+pub const TOMBSTONE: &str = Message::TOMBSTONE;
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const RETRY_TOPIC: &str = "redriven records go to this group's retry topic instead of the main topic, so \
@@ -133,6 +160,8 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Creates the record that deletes a dead letter.
+    ///
+    /// For another program's dead letter, the UUID is its offset, and the value is empty instead of null.
     pub(super) fn deletion(identity: Uuid) -> Self {
         // A record of another program has another key. Compaction would keep that record, and remove a tombstone.
         let is_offset = identity.as_u64_pair().0 == 0;
@@ -235,6 +264,7 @@ pub(super) struct Stored {
     pub(super) identity: Uuid,
 }
 
+/// Classifies a record from `topic`, without converting it to a message yet.
 pub(super) fn read(record: Packed, topic: &Topic) -> Incoming {
     let [id, _, _, owner, _, due, ..] = private_headers(&record, topic);
     let is_empty = record.value().is_none_or(<[u8]>::is_empty);
@@ -272,6 +302,7 @@ impl Stored {
         self.due.or_else(|| time(self.record.timestamp?))
     }
 
+    /// Converts the record. A copy gets the position and the topic of its first record as metadata.
     pub(super) fn message(&self, topic: &Topic) -> Message {
         let record = &self.record;
         let [id, correlation_id, as_json, _, attempt, _, origin, id_topic] = private_headers(record, topic);
@@ -416,6 +447,76 @@ pub(super) fn time(millis: i64) -> Option<SystemTime> {
 pub(super) fn millis(time: SystemTime) -> i64 {
     let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     nanos.div_ceil(1_000_000).try_into().unwrap_or(i64::MAX)
+}
+
+/// Returns the [key](KEY) of a record for [`ordered_by`](crate::QueueConsumer::ordered_by).
+///
+/// The text is [escaped](slice::escape_ascii), so that binary keys stay distinct.
+pub fn record_key(message: &Message) -> Option<String> {
+    let key = message.headers().get(KEY)?;
+    Some(escape(&to_bytes(KEY, key).ok()??))
+}
+
+fn escape(key: &[u8]) -> String {
+    let mut text = String::with_capacity(key.len());
+    text.extend(key.escape_ascii().map(char::from));
+    text
+}
+
+/// The [metadata](Message::metadata) of a received message. Retries and redrives keep that of the first record.
+#[derive(Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Record {
+    /// The topic. It is empty after an import, because an export does not have it.
+    pub topic: Arc<str>,
+    /// The partition.
+    pub partition: i32,
+    /// The offset in the partition.
+    pub offset: i64,
+    /// The time that the producer or the broker has set.
+    pub timestamp: Option<SystemTime>,
+    /// The headers in their order. A name can repeat, and [`Message::headers`] has only its last value.
+    pub headers: Vec<(String, Option<Bytes>)>,
+}
+
+/// Leaves out the headers, because they are private data.
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .field("offset", &self.offset)
+            .field("timestamp", &self.timestamp)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns a list with the partition, the offset and the timestamp, and then the names and values of the headers in turn.
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let Record { partition, offset, timestamp, headers, .. } = message.metadata()?;
+    let place = [(*partition).into(), *offset, timestamp.map_or(-1, millis)].map(HeaderValue::I64);
+    let headers = headers.iter().flat_map(|(name, value)| {
+        [name.as_str().into(), value.as_deref().map_or(HeaderValue::Null, HeaderValue::text_or_bytes)]
+    });
+    Some(HeaderValue::List(place.into_iter().chain(headers).collect()))
+}
+
+/// Adds the result of [`export`] to a message. Returns `None` if it is malformed.
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::List(list) = exported else { return None };
+    let [partition, offset, timestamp, headers @ ..] = &list[..] else { return None };
+    let header = |pair: &[HeaderValue]| {
+        Some((pair.first()?.as_str()?.to_owned(), plain(pair.get(1)?)?.map(Bytes::copy_from_slice)))
+    };
+    Some(message.with_metadata(Record {
+        topic: Arc::default(),
+        partition: partition.as_i64()?.try_into().ok()?,
+        offset: offset.as_i64()?,
+        timestamp: time(timestamp.as_i64()?),
+        headers: headers.chunks(2).map(header).collect::<Option<_>>()?,
+    }))
 }
 
 #[test]

@@ -1,12 +1,22 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
+//!
+//! For the queue `orders` and the group `billing`, the default names are:
+//!
+//! - the main topic `orders`, read by the group `billing`;
+//! - the retry topic `orders.billing.retry`, read by the group `billing.orders.retry`;
+//! - the dead-letter topic `orders.billing.dlq`, read by the group `billing.orders.billing.dlq`.
+//!
+//! The queue `orders.dlq` stands for that dead-letter topic, and `dead@billing` for the dead letters of `billing` in
+//! the topic `dead`. A name can also be a list or a pattern ([`Selection`]). Existing clusters have these names, so
+//! changing one would strand retries, dead letters or offsets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use regex_lite::Regex;
 use uuid::Uuid;
 
-use super::selection::is_several;
-use crate::codec::queue::{dead_letter_queue, origin_of};
+use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::SourceOptions;
 
@@ -15,8 +25,11 @@ const LONGEST_TOPIC: usize = 249;
 /// The end of a name that stands for exactly the topic before it, as in `pay.dlq:topic`.
 const PLAIN: &str = ":topic";
 
-/// The last part of the name of a [marker](super::keyed).
+/// The last part of the name of the topic that marks a keyed queue.
 const MARKER: &str = "windlass-keyed";
+
+/// A value for each partition.
+pub(super) type ByPartition<T> = BTreeMap<i32, T>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -35,7 +48,8 @@ pub(super) struct Topic {
     /// Retries and dead letters have their own groups. In the user's group, the leader would need permissions for their
     /// topics, and it may be another program.
     pub(super) group: String,
-    /// The mark on copies. Several owners can share a topic, because each skips the copies of the others.
+    /// The value that marks the retries or dead letters of this reader: `<topic>@<group>` for retries, and the group
+    /// for dead letters. Several owners can share a topic, because each skips the records of the others.
     pub(super) owner: String,
     /// The main topic, in which its records have usually begun. Empty if that is unknown.
     pub(super) origin: Arc<str>,
@@ -56,7 +70,7 @@ impl Topic {
         }
     }
 
-    /// Returns the topic for retries, as the group sees it that keeps their offsets while no source reads them.
+    /// Returns the retry topic with its backup group, which keeps the offsets while no source reads the retries.
     pub(super) fn backup(&self) -> Self {
         Self { group: format!("{}.offsets", self.group), ..self.clone() }
     }
@@ -116,7 +130,7 @@ impl Topics {
 pub(super) struct Names {
     pub(super) group: Option<String>,
     pub(super) retry_topic: Option<String>,
-    /// The start of the names of the topics for retries and dead letters.
+    /// The start of the names of the retry and dead-letter topics.
     pub(super) prefix: String,
 }
 
@@ -127,6 +141,7 @@ impl Names {
         })
     }
 
+    /// Returns the topics behind the name of a single queue.
     pub(super) fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
         if let Some((topic, group)) =
             queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
@@ -179,7 +194,8 @@ impl Names {
         derive(&format!("{}{topic}", self.prefix), group, suffix)
     }
 
-    /// Returns true for the topics of Kafka itself, for `retry_topic`, for markers, and for names that stand for dead letters.
+    /// Returns true for the topics of Kafka itself, for `retry_topic`, for markers, and for names that stand for dead
+    /// letters.
     pub(super) fn is_reserved(&self, name: &str) -> bool {
         name.starts_with("__")
             || name.rsplit_once('.').is_some_and(|(_, end)| end == MARKER)
@@ -280,6 +296,48 @@ pub(super) fn check_topic(name: &str) -> Result<()> {
 
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "find topic").with_message(text)
+}
+
+/// The queues behind a name. No topic has a comma or a `^` in its name.
+pub(super) enum Selection {
+    /// One queue, or those of a name such as `orders,refunds`.
+    List(BTreeSet<String>),
+    /// A name such as `^shop\.`.
+    Pattern(Regex),
+}
+
+impl Selection {
+    pub(super) fn read(name: &str) -> Result<Self> {
+        if !is_several(name) {
+            return Ok(Self::List([name.into()].into()));
+        }
+        let invalid = |text: String| Error::new(ErrorKind::Invalid, "find topic").with_message(text);
+        let list: BTreeSet<_> = name.split(',').map(|queue| queue.trim().to_owned()).collect();
+        if list.iter().any(|queue| is_dead_letter_queue(queue)) {
+            return Err(invalid(format!(
+                "{name:?} includes a dead-letter queue; open it separately, or append `:topic` to its name \
+                 if it is an ordinary topic"
+            )));
+        }
+        if !name.starts_with('^') {
+            if name.contains('^') {
+                return Err(invalid(format!(
+                    "the topic list `{name}` contains a pattern; use a single pattern instead, such as \
+                     `^(a$|b)`"
+                )));
+            }
+            return Ok(Self::List(list));
+        }
+        let pattern = Regex::new(name);
+        pattern
+            .map(Self::Pattern)
+            .map_err(|error| invalid(format!("the pattern `{name}` is invalid: {error}")))
+    }
+}
+
+/// Returns true for a list or a pattern. The group in a name such as `dead@billing` can have any character.
+pub(super) fn is_several(name: &str) -> bool {
+    name.starts_with('^') || name.contains(',') && !name.contains('@')
 }
 
 #[test]

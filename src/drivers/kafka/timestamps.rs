@@ -15,8 +15,9 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
 
 /// The time for which the settings of a topic are reused.
-const VALID: Duration = Duration::from_secs(600);
+const CACHE_TTL: Duration = Duration::from_secs(600);
 
+/// A cache of the oldest timestamp that each topic can safely take.
 #[derive(Default)]
 pub(super) struct Timestamps {
     /// The highest age for each topic, and the time until which it is valid.
@@ -26,7 +27,7 @@ pub(super) struct Timestamps {
 }
 
 impl Timestamps {
-    /// Returns true if a record with this timestamp has at least half of the retention of the topic before it.
+    /// Returns true if a record with this timestamp has at least half of the topic's retention left.
     pub(super) async fn can_keep(&self, cluster: &Arc<Cluster>, topic: &str, timestamp: SystemTime) -> bool {
         let _turn = self.turn.lock().await;
         let known = self.limits.lock().get(topic).copied().filter(|(_, until)| SystemClock.now() < *until);
@@ -47,7 +48,7 @@ impl Timestamps {
                         Duration::ZERO
                     }
                 };
-                self.limits.lock().insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
+                self.limits.lock().insert(topic.to_owned(), (limit, after(SystemClock.now(), CACHE_TTL)));
                 limit
             }
         };
@@ -55,6 +56,8 @@ impl Timestamps {
     }
 }
 
+/// Returns half of the age at which the topic deletes or refuses a record. Zero if that is unknown, or if the broker
+/// sets all timestamps itself.
 fn highest_age(settings: &Settings) -> Duration {
     let overwrites = settings.0.get("message.timestamp.type").is_some_and(|kind| kind == "LogAppendTime");
     let Some(retention) = settings.number("retention.ms").filter(|_| !overwrites) else {

@@ -1,24 +1,23 @@
-//! The methods of a broker on SQS.
+//! Implements [`Backend`] and [`Tools`] for SQS, and so the methods of a `Broker`.
+//!
+//! A `queue` argument can be a name, a URL or an ARN (see `names`). The methods here pass the work on: to `driver` for
+//! a source, `publisher` for a publish, `queue` for creating and purging, and `browse` for reading.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
 use super::browse::{self, SHORTEST_LEASE};
-use super::checks::{Checks, check_looking};
+use super::checks::check_browsing;
 use super::connection::{Connection, Effect};
-use super::creation::{self, CREATE};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
-use super::errors::{is_absent, is_denial, is_out_of_reach};
+use super::errors::{is_absent, is_denial, is_inaccessible};
 use super::names::Name;
 use super::publisher::{Features, Publisher};
-use super::purge::purge;
-use super::queue::{Policy, Queue, Settings};
-use super::receiver::Receiver;
-use super::{copy, targets};
+use super::queue::{self, CREATE, Policy, Queue, Settings, purge};
+use super::{message, targets};
 use crate::broker::backend::{
     Backend, BrokerFacts, Estimates, Publish, PublishOnce, RegisterSchedule, Registration, Survey, Tools,
     View, Visitor,
@@ -29,11 +28,12 @@ use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{MessageSource, SourceOptions};
+use crate::source::MessageSource;
 
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
     publisher: Arc<Publisher>,
+    /// The visibility timeout of received messages.
     lease: Duration,
     polls_long: bool,
 }
@@ -43,24 +43,18 @@ impl SqsBackend {
         connection: Connection,
         features: Features,
         lease: Duration,
-        publish_limit: Duration,
+        publish_timeout: Duration,
     ) -> Self {
         let connection = Arc::new(connection);
-        let publisher = Arc::new(Publisher::new(&connection, features, publish_limit));
+        let publisher = Arc::new(Publisher::new(&connection, features, publish_timeout));
         Self { connection, publisher, lease, polls_long: !features.only_short_polls }
-    }
-
-    fn deliveries(&self, queue: Queue, checks: Checks, options: &SourceOptions) -> Deliveries {
-        let (receiver, publisher) = (Receiver::new(&queue, self.lease, options), Arc::clone(&self.publisher));
-        let has_shortened_delay = AtomicBool::new(false);
-        Deliveries { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
     }
 
     /// Returns true if the queue exists, and SQS moves its dead letters to a queue of any name.
     async fn has_redrive_policy(&self, queue: &str) -> Result<bool> {
         let read = || async { Queue::find(&self.connection, CREATE, queue).await?.policy().await };
         match self.connection.at_startup(read).await {
-            Err(error) if !is_out_of_reach(&error) => Err(error),
+            Err(error) if !is_inaccessible(&error) => Err(error),
             policy => Ok(matches!(policy, Ok(Policy::Moves { .. }))),
         }
     }
@@ -73,7 +67,7 @@ impl Backend for SqsBackend {
             // The batcher keeps the order of each group, unless a message fails.
             orders_publishes: true,
             max_unconfirmed: 1_000,
-            caveats: copy::caveats,
+            caveats: message::caveats,
             ..BrokerKind::SQS.facts
         }
     }
@@ -91,7 +85,8 @@ impl Backend for SqsBackend {
             let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
             let open = || async {
                 let queue = Queue::find(&self.connection, "open", queue).await?;
-                let deliveries = self.deliveries(queue, Checks::new(options, Settings::default()), options);
+                let deliveries =
+                    Deliveries::new(queue, Settings::default(), &self.publisher, self.lease, options);
                 open_source(SqsDriver::new(deliveries, self.polls_long, is_tool)).await
             };
             self.connection.at_startup(open).await
@@ -102,7 +97,8 @@ impl Backend for SqsBackend {
         Box::pin(async move { self.publisher.publish(queue, &message, delay.unwrap_or_default()).await })
     }
 
-    /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
+    /// Only checks that the queue exists. `Broker` has already refused a standard queue, a delay, and any other
+    /// deduplication window than that of SQS.
     fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
         Box::pin(async move {
             let find = || Queue::find(&self.connection, "start schedule", request.queue);
@@ -143,8 +139,8 @@ impl Backend for SqsBackend {
             }
             targets::refuse_native_name(CREATE, queue)?;
             // If only the longer name of the dead-letter queue is refused, no queue is created.
-            creation::create(&self.connection, &dead_letter_queue(queue)).await?;
-            creation::create(&self.connection, queue).await
+            queue::create(&self.connection, &dead_letter_queue(queue)).await?;
+            queue::create(&self.connection, queue).await
         })
     }
 
@@ -196,11 +192,10 @@ impl Backend for SqsBackend {
         Box::pin(async move {
             let queue = Queue::find(&self.connection, "browse", queue).await?;
             let settings = queue.settings().await?;
-            check_looking(&queue, &settings.policy)?;
+            check_browsing(&queue, &settings.policy)?;
             let expected = (settings.policy != Policy::Unknown).then_some(settings.ready);
-            let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
-            let mut deliveries = Deliveries { only_reads: true, ..deliveries };
-            deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
+            let lease = self.lease.max(SHORTEST_LEASE);
+            let deliveries = Deliveries::new(queue, settings, &self.publisher, lease, options).for_scan();
             browse::scan(&deliveries, visitor, expected).await
         })
     }
@@ -247,7 +242,7 @@ impl Tools for SqsBackend {
             .await
             {
                 // Dead letters outlive their queue.
-                Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
+                Err(error) if is_inaccessible(&error) => match options.dead_letters_of(queue) {
                     target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
                     target => Ok(target),
                 },

@@ -1,14 +1,17 @@
 //! Lists queues, and reads their messages. SQS shows a message only by delivering it.
+//!
+//! So a scan receives the messages, keeps them invisible by extending their visibility timeouts, and requeues all of
+//! them at the end, also after an error. Each scan counts as a receive, so the backend first refuses a queue with a
+//! redrive policy.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::connection::{Connection, Effect, LIMIT};
-use super::deliveries::{BATCH, Deliveries, Token};
+use super::connection::{BATCH, CALL_TIMEOUT, Connection, Effect};
+use super::deliveries::{Deliveries, SHORT_WAIT, Token};
+use super::fifo_dead_letters::receive_sorted;
 use super::names::Name;
-use super::order::gather;
-use super::receiver::SHORT_WAIT;
 use crate::broker::ListedQueue;
 use crate::broker::backend::Visitor;
 use crate::clock::{Clock, SystemClock, within};
@@ -28,6 +31,7 @@ const MAX_RECEIVES: usize = 32;
 /// Even a long poll can be empty by mistake. But the count is approximate, and a consumer may have taken the rest.
 const MAX_EMPTY_ROUNDS: u32 = 3;
 
+/// Lists all queues of the region. `orders-dlq` appears under the name that windlass uses for it, `orders.dlq`.
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     let (mut queues, mut page) = (Vec::new(), None);
     loop {
@@ -54,6 +58,7 @@ pub(super) async fn scan(deliveries: &Deliveries, visitor: Visitor<'_>, expected
     received.and(deliveries.requeue(held.into_iter().map(|(token, _)| token)).await)
 }
 
+/// Visits messages in rounds of concurrent receives. Adds each to `held`, with the action that extends its lease.
 async fn receive_all(
     deliveries: &Deliveries,
     mut visitor: Visitor<'_>,
@@ -69,7 +74,7 @@ async fn receive_all(
             renewed_at = SystemClock.now();
         }
         let Round { messages, result, are_all_busy } = if deliveries.queue.name().is_fifo() {
-            let (messages, result) = gather(deliveries, visitor.left()).await;
+            let (messages, result) = receive_sorted(deliveries, visitor.left()).await;
             Round { messages, result, are_all_busy: false }
         } else {
             receive_round(deliveries, visitor.wanted().min(width * BATCH)).await
@@ -94,6 +99,7 @@ async fn receive_all(
 struct Round {
     messages: Vec<(Message, Token)>,
     result: Result<()>,
+    /// True if each receive has returned messages, so that more concurrent ones are worthwhile.
     are_all_busy: bool,
 }
 
@@ -108,7 +114,7 @@ async fn receive_round(deliveries: &Deliveries, wanted: usize) -> Round {
 }
 
 async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
-    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, SHORT_WAIT))).await;
+    let received = within(&SystemClock, CALL_TIMEOUT, Box::pin(deliveries.receive(max, SHORT_WAIT))).await;
     received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "browse")))
 }
 

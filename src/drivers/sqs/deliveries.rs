@@ -1,4 +1,10 @@
 //! Receives and settles the messages of one queue.
+//!
+//! SQS can only delete a message, or change its visibility timeout, which windlass calls its lease. An ack deletes. A
+//! requeue, a retry and an extension change the timeout. A dead letter is sent to the other queue first, and deleted
+//! only after SQS has confirmed that, so a failure in between duplicates the message instead of losing it. A requeue or
+//! a retry does the same with a copy in its own queue if the message must carry new headers, or needs a new receive
+//! count.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,28 +13,27 @@ use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry as Change,
-    DeleteMessageBatchRequestEntry as Delete,
+    DeleteMessageBatchRequestEntry as Delete, Message as SqsMessage, MessageSystemAttributeName,
 };
 use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::checks::Checks;
-use super::connection::{Effect, LIMIT};
-use super::copy;
+use super::connection::{BATCH, CALL_TIMEOUT, Effect};
+use super::envelope;
 use super::errors::{is_denial, of_reply};
-use super::message::{incomplete, receives, with_earlier_deliveries};
+use super::message::{self, incomplete, receives, with_earlier_deliveries};
+use super::origins::{Origins, had_no_room};
 use super::publisher::{MAX_BYTES, Publisher, seconds};
-use super::queue::{Policy, Queue};
-use super::receiver::Receiver;
-use crate::clock::{Clock, SystemClock};
+use super::queue::{Policy, Queue, Settings};
+use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::shared::publishing::outcome::is_unknown;
 use crate::engine::{Action, log};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{Cause, DeadLetter};
-
-/// The largest batch that SQS takes.
-pub(super) const BATCH: usize = 10;
+use crate::source::{Body, Cause, DeadLetter, SourceOptions};
 
 /// The number of batches that are settled at once.
 const BATCHES: usize = 64;
@@ -42,22 +47,19 @@ const QUICK_ROUND: Duration = Duration::from_secs(1);
 /// The longest time between the request for a message and its next delivery.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 
-pub(super) struct Deliveries {
-    pub(super) queue: Queue,
-    pub(super) checks: Checks,
-    pub(super) receiver: Receiver,
-    pub(super) publisher: Arc<Publisher>,
-    /// True for a scan, whose tokens must not keep their messages in memory.
-    pub(super) only_reads: bool,
-    /// True after the warning that a delay was too long.
-    pub(super) has_shortened_delay: AtomicBool,
-}
+/// The time for which a fetch waits for messages. Short, because closing a source waits for the fetch, and the engine
+/// allows only 4 s for that.
+pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
+
+/// The time for which SQS remembers a `ReceiveRequestAttemptId`.
+const ATTEMPT_ID_LIFETIME: Duration = Duration::from_secs(300);
 
 pub(super) type Token = Arc<Received>;
 
 /// One delivery.
 pub(super) struct Received {
     receipt: String,
+    /// The start of the receive, from which SQS counts the 12 hours of [`LONGEST_TIMEOUT`].
     requested_at: Instant,
     /// The count of SQS, which a redrive policy limits.
     receives: u32,
@@ -69,12 +71,41 @@ pub(super) struct Received {
     has_dead_letter: AtomicBool,
 }
 
+/// The receiving and settling side of one queue. A source and a scan each have one.
+pub(super) struct Deliveries {
+    pub(super) queue: Queue,
+    pub(super) checks: Checks,
+    pub(super) receiver: Receiver,
+    pub(super) publisher: Arc<Publisher>,
+    /// True for a scan, whose tokens must not keep their messages in memory.
+    pub(super) only_reads: bool,
+    /// True after the warning that a delay was too long.
+    pub(super) has_shortened_delay: AtomicBool,
+}
+
 impl Deliveries {
+    pub(super) fn new(
+        queue: Queue,
+        settings: Settings,
+        publisher: &Arc<Publisher>,
+        lease: Duration,
+        options: &SourceOptions,
+    ) -> Self {
+        let (checks, receiver) = (Checks::new(options, settings), Receiver::new(&queue, lease, options));
+        let (publisher, has_shortened_delay) = (Arc::clone(publisher), AtomicBool::new(false));
+        Self { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
+    }
+
+    /// Makes the tokens forget their messages, for a scan that only reads and requeues.
+    pub(super) fn for_scan(self) -> Self {
+        Self { only_reads: true, ..self }
+    }
+
     /// Receives up to `max` messages. SQS waits for the first one for up to `wait`.
     pub(super) async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<(Message, Token)>> {
         let (batch, requested_at) = self.receiver.receive(&self.queue, max.clamp(1, BATCH), wait).await?;
         self.checks.note_receive(&batch);
-        let settings = &self.checks.known().settings;
+        let settings = &self.checks.snapshot().settings;
         let max_bytes = settings.max_bytes.unwrap_or(MAX_BYTES);
         let mut messages = Vec::with_capacity(batch.len());
         for mut received in batch {
@@ -100,7 +131,7 @@ impl Deliveries {
         errors.find(|error| error.kind() != ErrorKind::Stale).map_or(Ok(()), Err)
     }
 
-    /// Settles any number of messages, in rounds that are as large as the server can answer in time.
+    /// Settles any number of messages, in rounds that are as large as the server can handle in time.
     pub(super) async fn settle_all(&self, mut rest: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let (mut results, mut batches) = (Vec::with_capacity(rest.len()), FIRST_BATCHES);
         while !rest.is_empty() {
@@ -121,6 +152,7 @@ impl Deliveries {
         Ok(results)
     }
 
+    /// Carries out the actions in concurrent batches. Returns one result for each, in their order.
     pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         // SQS could carry out the extension of a lease after the other action on the message.
         let settling = batch.iter().filter(|(_, action)| !matches!(action, Action::Extend));
@@ -150,7 +182,7 @@ impl Deliveries {
             {
                 log::moved(queue, &self.checks.dead_letter_destination(), message);
             }
-        } else if let policy @ Policy::Moves { target, .. } = &self.checks.known().settings.policy
+        } else if let policy @ Policy::Moves { target, .. } = &self.checks.snapshot().settings.policy
             && policy.moves_after(token.receives)
         {
             let cause = Cause::new("max_receive_count").with_detail(reason_for_return(action));
@@ -204,7 +236,7 @@ impl Deliveries {
     /// delete the message.
     async fn prepare(&self, token: &Token, action: &Action) -> Result<Option<Duration>> {
         // SQS counts from the start of the receive, which may have waited long, until it carries out this request.
-        let held = SystemClock.now() - token.requested_at + LIMIT;
+        let held = SystemClock.now() - token.requested_at + CALL_TIMEOUT;
         let left = Duration::from_secs(LONGEST_TIMEOUT.saturating_sub(held).as_secs());
         let timeout = match action {
             Action::Remove => None,
@@ -217,7 +249,7 @@ impl Deliveries {
                 None
             }
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
-            Action::Retry { message, .. } if self.must_hold(message) => {
+            Action::Retry { message, .. } if self.must_stay_in_flight(message) => {
                 let text = "the dead-letter queue refused the message, so it stays in flight; check that the \
                             dead-letter queue exists and allows `sqs:SendMessage`";
                 return Err(Error::new(ErrorKind::Refused, "settle")
@@ -241,10 +273,10 @@ impl Deliveries {
 
     /// Returns true for a refused dead letter that no copy can replace. The engine then holds it, so that the handler
     /// does not get it again.
-    fn must_hold(&self, message: &Message) -> bool {
+    fn must_stay_in_flight(&self, message: &Message) -> bool {
         DeadLetter::pending(message).is_some()
-            && (self.queue.name().is_fifo() || copy::is_full(message))
-            && !self.checks.known().targets.relies_on_policy
+            && (self.queue.name().is_fifo() || message::is_full(message))
+            && !self.checks.snapshot().targets.relies_on_policy
     }
 
     /// Sends the replacement of a message, if it has one. Returns the delay if the message itself must return.
@@ -264,7 +296,7 @@ impl Deliveries {
 
     /// Returns the copy that returns to the queue in place of a message.
     fn replacement(&self, token: &Token, action: &Action) -> Option<Message> {
-        let known = self.checks.known();
+        let known = self.checks.snapshot();
         match (action, token.message.as_ref().filter(|_| known.settings.policy.moves_after(token.receives))) {
             // A copy would lose its place in the group.
             _ if self.queue.name().is_fifo() => None,
@@ -284,7 +316,7 @@ impl Deliveries {
     }
 
     async fn dead_letter(&self, letter: &Message) -> Result<()> {
-        let targets = &self.checks.known().targets;
+        let targets = &self.checks.snapshot().targets;
         let sent = self.publisher.dead_letter(&targets.first, letter).await;
         self.checks.note_dead_letter(sent.is_ok());
         match (sent, &targets.second) {
@@ -330,5 +362,94 @@ fn reason_for_return(action: &Action) -> String {
             .last_error()
             .unwrap_or("retried after reaching the redrive policy's `maxReceiveCount`")
             .to_owned(),
+    }
+}
+
+/// Sends the `ReceiveMessage` requests, and converts their messages.
+pub(super) struct Receiver {
+    /// The visibility timeout that each receive and each extension sets.
+    pub(super) lease: Duration,
+    body: Body,
+    /// True until the warning about envelopes is logged.
+    watches_for_envelopes: AtomicBool,
+    /// Set for a dead-letter queue.
+    origins: Option<Origins>,
+    /// The id and the start of each failed request to a FIFO queue. With the same id, SQS repeats its reply.
+    failed_requests: Mutex<Vec<(String, Instant)>>,
+}
+
+impl Receiver {
+    pub(super) fn new(queue: &Queue, lease: Duration, options: &SourceOptions) -> Self {
+        let is_dead = options.dead_letters_of(&queue.text) == queue.text;
+        Self {
+            lease,
+            body: options.body.clone(),
+            watches_for_envelopes: AtomicBool::new(!is_dead),
+            origins: is_dead.then(Origins::default),
+            failed_requests: Mutex::default(),
+        }
+    }
+
+    /// Returns messages, and the time from which SQS counts their delivery.
+    pub(super) async fn receive(
+        &self,
+        queue: &Queue,
+        max: usize,
+        wait: Duration,
+    ) -> Result<(Vec<SqsMessage>, Instant)> {
+        let now = SystemClock.now();
+        if !queue.name().is_fifo() {
+            return Ok((self.request(queue, max, wait, None).await?, now));
+        }
+        let failed = || self.failed_requests.lock();
+        let earlier =
+            failed().pop().filter(|(_, start)| now.saturating_duration_since(*start) < ATTEMPT_ID_LIFETIME);
+        let (id, start) = earlier.unwrap_or_else(|| (Uuid::new_v4().to_string(), now));
+        let received =
+            within(&SystemClock, CALL_TIMEOUT - SHORT_WAIT + wait, self.request(queue, max, wait, Some(&id)))
+                .await;
+        let received = received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")));
+        if received.as_ref().is_err_and(|error| error.kind() != ErrorKind::Invalid) {
+            failed().push((id, start));
+        }
+        Ok((received?, start))
+    }
+
+    async fn request(
+        &self,
+        queue: &Queue,
+        max: usize,
+        wait: Duration,
+        id: Option<&str>,
+    ) -> Result<Vec<SqsMessage>> {
+        let received = queue.connection.call("receive", &queue.text, Effect::Receives(wait), |client| {
+            client
+                .receive_message()
+                .queue_url(&queue.url)
+                .max_number_of_messages(max as i32)
+                .wait_time_seconds(seconds(wait))
+                .visibility_timeout(seconds(self.lease))
+                .message_attribute_names("All")
+                .message_system_attribute_names(MessageSystemAttributeName::All)
+                .set_receive_request_attempt_id(id.map(Into::into))
+                .send()
+        });
+        Ok(received.await?.messages.unwrap_or_default())
+    }
+
+    /// Converts a message, and takes its body. `max_bytes` is the limit of the queue.
+    pub(super) async fn read(&self, queue: &Queue, received: &mut SqsMessage, max_bytes: usize) -> Message {
+        let origins = self.origins.as_ref().map(|origins| (origins, had_no_room(received, max_bytes)));
+        let message = message::received(received, &queue.text, &self.body);
+        if self.watches_for_envelopes.load(Ordering::Relaxed)
+            && let Some(text) = envelope::warning(message.body())
+            && self.watches_for_envelopes.swap(false, Ordering::Relaxed)
+        {
+            tracing::warn!(target: "windlass::sqs", queue = queue.text, "{}", Escaped(&text));
+        }
+        match origins {
+            Some((origins, had_no_room)) => origins.record(queue, received, message, had_no_room).await,
+            None => message,
+        }
     }
 }

@@ -1,54 +1,67 @@
-//! The driver of one queue.
+//! Implements [`Driver`] for one SQS queue, and decides how it waits for messages.
+//!
+//! `deliveries` sends the requests. A fetch waits only briefly, so that a source can close quickly. While the queue is
+//! empty, a [`LongPoll`] waits in the background instead, with fewer requests.
 
+use std::mem::take;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::deliveries::{BATCH, Deliveries, Token};
-use super::errors::is_brief;
-use super::long_poll::LongPoll;
-use super::order::Sorted;
+use futures::FutureExt;
+use tokio::sync::watch;
+
+use super::connection::{BATCH, CALL_TIMEOUT};
+use super::deliveries::{Deliveries, SHORT_WAIT, Token};
+use super::errors::is_retryable;
+use super::fifo_dead_letters::Sorted;
 use super::queue::Policy;
-use super::receiver::SHORT_WAIT;
-use crate::clock::LONGEST_WAIT;
+use crate::clock::{LONGEST_WAIT, SystemClock, within};
 use crate::engine::{Action, Check, Driver, Fetch, Findings, SourceFacts};
-use crate::error::Result;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
 
 /// The number of receives that run at once. Each one needs an HTTP connection.
 const RECEIVES: usize = 64;
 
+/// The longest wait that SQS allows.
+const WAIT: Duration = Duration::from_secs(20);
+
 pub(super) struct SqsDriver {
     deliveries: Arc<Deliveries>,
-    intake: Intake,
+    mode: ReceiveMode,
 }
 
-/// The way in which a source receives.
-enum Intake {
+/// How a source receives.
+enum ReceiveMode {
+    /// Each fetch sends its own request.
     ShortPolls,
+    /// Like `ShortPolls`, but a long poll waits between fetches that find nothing.
     LongPolls(LongPoll),
     /// The dead letters of a FIFO queue.
     Sorted(Sorted),
 }
 
 impl SqsDriver {
+    /// `is_tool` is true for the short-lived source of a redrive or a purge.
     pub(super) fn new(deliveries: Deliveries, polls_long: bool, is_tool: bool) -> Self {
         let deliveries = Arc::new(deliveries);
-        let intake = match (is_tool, polls_long) {
-            (true, _) if deliveries.queue.name().is_fifo() => Intake::Sorted(Sorted::default()),
+        let mode = match (is_tool, polls_long) {
+            (true, _) if deliveries.queue.name().is_fifo() => ReceiveMode::Sorted(Sorted::default()),
             // A long poll would outlive a redrive, and hide the messages that the redrive has left.
-            (true, _) | (_, false) => Intake::ShortPolls,
-            (false, true) => Intake::LongPolls(LongPoll::new(&deliveries)),
+            (true, _) | (_, false) => ReceiveMode::ShortPolls,
+            (false, true) => ReceiveMode::LongPolls(LongPoll::new(&deliveries)),
         };
-        Self { deliveries, intake }
+        Self { deliveries, mode }
     }
 
     /// Requeues the messages that the engine has not fetched.
     async fn stop_receiving(&self) -> Result<()> {
-        match &self.intake {
-            Intake::ShortPolls => Ok(()),
-            Intake::LongPolls(long_poll) => long_poll.stop().await,
-            Intake::Sorted(sorted) => sorted.requeue(&self.deliveries).await,
+        match &self.mode {
+            ReceiveMode::ShortPolls => Ok(()),
+            ReceiveMode::LongPolls(long_poll) => long_poll.stop().await,
+            ReceiveMode::Sorted(sorted) => sorted.requeue(&self.deliveries).await,
         }
     }
 }
@@ -70,8 +83,8 @@ impl Driver for SqsDriver {
             .with_lease(Some(receiver.lease))
             .with_exact_attempts(false)
             .with_retries_overtake(true);
-        let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.intake, Intake::Sorted(_)));
-        let settings = &checks.known().settings;
+        let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.mode, ReceiveMode::Sorted(_)));
+        let settings = &checks.snapshot().settings;
         let max_receives = match settings.policy {
             Policy::Moves { receives, .. } => Some(receives),
             Policy::None | Policy::Unknown => None,
@@ -85,7 +98,7 @@ impl Driver for SqsDriver {
             // A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
             fetches_keep_order: is_fifo,
             keys: KeyFacts::of_broker(is_fifo.then_some(1), false),
-            is_worth_repeating: is_brief,
+            is_worth_repeating: is_retryable,
             poll_interval: LONGEST_WAIT,
             prefetch_time: match settings.policy {
                 // Each stop or crash would use up a receive of all prefetched messages.
@@ -100,13 +113,13 @@ impl Driver for SqsDriver {
     }
 
     async fn fetch(&self, Fetch { max, .. }: Fetch) -> Result<Vec<(Message, Token)>> {
-        if let Intake::LongPolls(long_poll) = &self.intake
+        if let ReceiveMode::LongPolls(long_poll) = &self.mode
             && let Some(messages) = long_poll.take(max)
         {
             return Ok(messages);
         }
-        let fetched = match &self.intake {
-            Intake::Sorted(sorted) => Box::pin(sorted.take(&self.deliveries, max)).await,
+        let fetched = match &self.mode {
+            ReceiveMode::Sorted(sorted) => Box::pin(sorted.take(&self.deliveries, max)).await,
             _ => Box::pin(self.deliveries.receive(max, SHORT_WAIT)).await,
         };
         // All errors are transient here. SQS refuses new credentials for some seconds, for example.
@@ -123,7 +136,7 @@ impl Driver for SqsDriver {
 
     /// Without long polls, there is no pause, because each fetch waits for messages.
     async fn wait(&self) {
-        if let Intake::LongPolls(long_poll) = &self.intake {
+        if let ReceiveMode::LongPolls(long_poll) = &self.mode {
             long_poll.wait().await;
         }
     }
@@ -134,5 +147,119 @@ impl Driver for SqsDriver {
 
     async fn close(&self) -> Result<()> {
         self.stop_receiving().await
+    }
+}
+
+type Messages = Vec<(Message, Token)>;
+
+/// Waits for the messages of an empty queue with few requests.
+///
+/// SQS can wait only by taking messages, and goes on with a request that its client has dropped. So each long poll runs
+/// in a separate task, which outlives the source. It requeues the messages that the source does not take.
+#[derive(Clone)]
+pub(super) struct LongPoll {
+    deliveries: Arc<Deliveries>,
+    state: watch::Sender<State>,
+}
+
+/// The state that a source shares with its long poll. At most one request runs at a time.
+#[derive(Default)]
+struct State {
+    is_running: bool,
+    /// False after the source was released or closed.
+    is_wanted: bool,
+    /// True until the next fetch, which finds out if the fault lasts.
+    has_failed: bool,
+    /// The number of messages for which the last fetch had room.
+    max_messages: usize,
+    /// The messages of the last long poll, until a fetch takes them or they are requeued.
+    arrived: Messages,
+}
+
+impl LongPoll {
+    pub(super) fn new(deliveries: &Arc<Deliveries>) -> Self {
+        Self { deliveries: Arc::clone(deliveries), state: watch::Sender::default() }
+    }
+
+    fn change<R: Default>(&self, change: impl FnOnce(&mut State) -> R) -> R {
+        let mut result = R::default();
+        self.state.send_modify(|state| result = change(state));
+        result
+    }
+
+    async fn until(&self, condition: impl FnMut(&State) -> bool) {
+        // `self` keeps the channel open.
+        drop(self.state.subscribe().wait_for(condition).await);
+    }
+
+    /// Returns the reply for a fetch, unless the fetch needs its own request.
+    pub(super) fn take(&self, max_messages: usize) -> Option<Messages> {
+        self.change(|state| {
+            (state.max_messages, state.is_wanted, state.has_failed) = (max_messages, true, false);
+            (state.is_running || !state.arrived.is_empty()).then(|| take(&mut state.arrived))
+        })
+    }
+
+    /// Polls until messages have arrived, a request has failed, or the redrive policy forbids it. Cancel safe.
+    pub(super) async fn wait(&self) {
+        loop {
+            // SQS would move a message that a long poll has received after the end of its process.
+            let is_forbidden = self.deliveries.checks.snapshot().settings.policy.moves_after(1);
+            let (has_news, max_messages) = self.change(|state| {
+                let has_news =
+                    state.has_failed || !state.arrived.is_empty() || is_forbidden && !state.is_running;
+                let starts = !has_news && !state.is_running;
+                state.is_running |= starts;
+                (has_news, starts.then_some(state.max_messages))
+            });
+            if has_news {
+                return;
+            }
+            if let Some(max_messages) = max_messages {
+                tokio::spawn(self.clone().poll(max_messages));
+            }
+            self.until(|state| !state.is_running).await;
+        }
+    }
+
+    /// Requeues the messages that have arrived, without waiting for the running request.
+    pub(super) async fn stop(&self) -> Result<()> {
+        let arrived = self.change(|state| {
+            state.is_wanted = false;
+            take(&mut state.arrived)
+        });
+        self.deliveries.requeue(arrived.into_iter().map(|(_, token)| token)).await
+    }
+
+    async fn poll(self, max_messages: usize) {
+        let queue = &self.deliveries.queue.text;
+        let receiving =
+            AssertUnwindSafe(Box::pin(self.deliveries.receive(max_messages, WAIT))).catch_unwind();
+        let received = match within(&SystemClock, WAIT + CALL_TIMEOUT, receiving).await {
+            Some(Ok(received)) => received,
+            Some(Err(_)) => {
+                Err(Error::new(ErrorKind::Other, "receive").with_message("the AWS SDK client panicked"))
+            }
+            None => Err(Error::new(ErrorKind::Timeout, "receive")),
+        };
+        if let Err(error) = &received {
+            tracing::debug!(target: "windlass::sqs", queue, error = %Escaped(Chain(error)), "a long poll failed");
+        }
+        self.change(|state| {
+            (state.is_running, state.has_failed) = (false, received.is_err());
+            state.arrived = received.unwrap_or_default();
+        });
+        // The engine counts a lease from its fetch, so the messages must not be much older.
+        let taken = self.until(|state| state.arrived.is_empty() || !state.is_wanted);
+        within(&SystemClock, self.deliveries.receiver.lease / 4, taken).await;
+        let left = self.change(|state| take(&mut state.arrived)).into_iter().map(|(_, token)| token);
+        let requeued = within(&SystemClock, CALL_TIMEOUT, Box::pin(self.deliveries.requeue(left))).await;
+        if let Err(error) = requeued.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle"))) {
+            let error = Chain(&error);
+            tracing::warn!(
+                target: "windlass::sqs", queue, error = %Escaped(&error),
+                "failed to requeue messages; they will be redelivered when their visibility timeout expires"
+            );
+        }
     }
 }

@@ -1,4 +1,7 @@
 //! Maps the errors of SQS, and of gateways in front of it, to kinds.
+//!
+//! The predicates at the top read those kinds. `connection` retries a request by them, so the kind and the transience
+//! that [`of_code`] gives a code decide whether it is retried.
 
 use std::error::Error as StdError;
 use std::io;
@@ -22,12 +25,12 @@ pub(super) fn is_absent(error: &Error) -> bool {
 }
 
 /// Returns true if a queue or a permission is missing.
-pub(super) fn is_out_of_reach(error: &Error) -> bool {
+pub(super) fn is_inaccessible(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || is_denial(error)
 }
 
 /// Returns true if the same request may succeed in a moment.
-pub(super) fn is_brief(error: &Error) -> bool {
+pub(super) fn is_retryable(error: &Error) -> bool {
     error.is_transient() && error.kind() != ErrorKind::NotFound
 }
 

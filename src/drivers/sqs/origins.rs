@@ -1,4 +1,8 @@
-//! Gives the messages of a dead-letter queue a record of their origin.
+//! Adds a [`DeadLetter`] record to messages of a dead-letter queue that lack one, so that a redrive knows their queue.
+//!
+//! A message lacks it if a redrive policy has moved it, or if SQS had no room for it. The origin then comes from the
+//! attribute `DeadLetterQueueSourceArn`, from the name of the dead-letter queue, or from the only queue whose redrive
+//! policy names it.
 
 use std::time::SystemTime;
 
@@ -6,7 +10,7 @@ use aws_sdk_sqs::types::{Message as SqsMessage, MessageSystemAttributeName as Sy
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::OnceCell;
 
-use super::connection::{Effect, LIMIT};
+use super::connection::{CALL_TIMEOUT, Effect};
 use super::message::{MAX_ATTRIBUTES, sent_at, size, system};
 use super::names::Name;
 use super::queue::{Policy, Queue};
@@ -65,7 +69,7 @@ impl Origins {
 }
 
 async fn only_source(queue: &Queue) -> Option<String> {
-    let found = within(&SystemClock, LIMIT * 2 / 3, Box::pin(sources(queue))).await;
+    let found = within(&SystemClock, CALL_TIMEOUT * 2 / 3, Box::pin(sources(queue))).await;
     match found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, queue.operation))).as_deref() {
         Ok([source]) => Some(queue.name().sibling(source)),
         Ok(_) => None,

@@ -1,15 +1,17 @@
-//! The partitions of a feed: they take turns, and share a limit for their memory. Does no I/O.
+//! Balances the assigned partitions of one consumed topic: which deliver next, and which are paused. Does no I/O.
 //!
-//! The client has one buffer for all topics, so there are two ways to stop a topic that has enough. If its records are
-//! taken fast, the fetcher waits for a moment. Otherwise, it pauses the partitions that have a backlog, and the others
-//! go on. A pause has a price: the client drops the records that it has of that partition, and fetches them again later.
+//! The partitions take turns in each fetch, within their [`Shares`] of the prefetch if the consumer has keys.
+//!
+//! They also share a memory limit. The client has one buffer for all topics, so there are two ways to stop a topic that
+//! has enough. If its records are taken fast, the fetcher waits for a moment. Otherwise, it pauses the partitions that
+//! have a backlog, and the others go on. A pause is costly: the client drops its records of that partition, and fetches
+//! them again later.
 
 use std::time::SystemTime;
 
-use super::partition::{Flow, Partition, Room};
-use super::shares::Shares;
-use super::token::Token;
-use crate::drivers::kafka::inspector::ByPartition;
+use super::partition::{Budget, Flow, Ownership, Partition, Token};
+use crate::drivers::kafka::names::ByPartition;
+use crate::source::PartitionLimits;
 
 /// The size of available records from which the fetcher waits.
 const ENOUGH: usize = 2 << 20;
@@ -24,11 +26,13 @@ const OVERFLOW: usize = 16 << 20;
 /// The size from which a partition has a backlog.
 const BACKLOG: usize = 32 << 10;
 
+/// The partitions of a topic that the group has assigned to this process. The feed's `assignment` lock protects it.
 #[derive(Default)]
 pub(in crate::drivers::kafka) struct Assignment {
     pub(in crate::drivers::kafka) partitions: ByPartition<Partition>,
     /// True if the fetcher has waited in vain since the topic last ran out of records.
     pub(in crate::drivers::kafka) is_slow: bool,
+    /// Rotates the partition that is served first.
     turn: usize,
 }
 
@@ -41,26 +45,26 @@ impl Assignment {
     /// Puts records of all partitions in flight. Returns true if that must be committed before they start.
     pub(super) fn take(
         &mut self,
-        room: &mut Room,
+        budget: &mut Budget,
         mut shares: Option<&mut Shares>,
         tokens: &mut Vec<Token>,
         now: SystemTime,
     ) -> bool {
         let prepared = self.partitions.values_mut().filter_map(|each| each.prepare(now).then_some(each));
-        let (mut available, mut must_count): (Vec<_>, _) = (prepared.collect(), false);
-        if available.is_empty() || room.records == 0 {
+        let (mut available, mut must_commit): (Vec<_>, _) = (prepared.collect(), false);
+        if available.is_empty() || budget.records == 0 {
             return false;
         }
         self.turn = (self.turn + 1) % available.len();
         available.rotate_left(self.turn);
         while let Some(partition) = available.pop() {
-            let count = room.records.div_ceil(available.len() + 1);
-            must_count |= match &mut shares {
-                Some(shares) => take_share(partition, count, shares, room, tokens),
-                None => partition.take(count, room, tokens),
+            let count = budget.records.div_ceil(available.len() + 1);
+            must_commit |= match &mut shares {
+                Some(shares) => take_share(partition, count, shares, budget, tokens),
+                None => partition.take(count, budget, tokens),
             };
         }
-        must_count
+        must_commit
     }
 
     pub(super) fn next_due(&self) -> Option<SystemTime> {
@@ -122,17 +126,63 @@ fn take_share(
     partition: &mut Partition,
     count: usize,
     shares: &mut Shares,
-    room: &mut Room,
+    budget: &mut Budget,
     tokens: &mut Vec<Token>,
 ) -> bool {
-    let share = shares.room_for(&partition.ownership);
+    let share = shares.budget_for(&partition.ownership);
     partition.is_throttled = share.records == 0 || share.bytes == 0;
     shares.is_exhausted |= partition.is_throttled;
-    let allowed = Room { records: share.records.min(room.records), bytes: share.bytes.min(room.bytes) };
+    let allowed = Budget { records: share.records.min(budget.records), bytes: share.bytes.min(budget.bytes) };
     let mut left = allowed;
-    let must_count = partition.take(count, &mut left, tokens);
+    let must_commit = partition.take(count, &mut left, tokens);
     let taken = allowed.minus(left);
     shares.spend(&partition.ownership, taken);
-    *room = room.minus(taken);
-    must_count
+    *budget = budget.minus(taken);
+    must_commit
+}
+
+/// Divides the prefetch of a consumer with keys among the partitions of its source. Built anew for each fetch.
+///
+/// Records that wait for a busy key could fill the whole prefetch, and stop all other partitions. So each partition has
+/// a reserve, even while it is empty. The rest is a common pool, so that one partition can still be read far ahead.
+pub(in crate::drivers::kafka) struct Shares {
+    /// The reserve of each partition.
+    reserve: Budget,
+    /// The free part of the common pool.
+    pool: Budget,
+    /// True if a partition has records, but no room.
+    pub(in crate::drivers::kafka) is_exhausted: bool,
+}
+
+impl Shares {
+    pub(in crate::drivers::kafka) fn new(limits: PartitionLimits, partitions: usize) -> Self {
+        let reserve = Budget {
+            records: limits.reserved_messages.div_ceil(partitions),
+            bytes: limits.reserved_bytes.div_ceil(partitions),
+        };
+        let pool = Budget { records: limits.pooled_messages, bytes: limits.pooled_bytes };
+        Self { reserve, pool, is_exhausted: false }
+    }
+
+    /// Charges the pool for the records that a partition already has in flight.
+    pub(in crate::drivers::kafka) fn count(&mut self, partition: &Ownership) {
+        self.pool = self.pool.minus(partition.prefetched().minus(self.reserve));
+    }
+
+    /// Returns how much a partition may still deliver: the rest of its reserve, and the pool.
+    pub(super) fn budget_for(&self, partition: &Ownership) -> Budget {
+        let reserve = self.reserve.minus(partition.prefetched());
+        // Each worker can get a record, however large the others are.
+        let least = usize::from(!partition.has_waiting());
+        Budget {
+            records: reserve.records.saturating_add(self.pool.records).max(least),
+            bytes: reserve.bytes.saturating_add(self.pool.bytes).max(least),
+        }
+    }
+
+    /// Charges the pool for further records of a partition.
+    pub(super) fn spend(&mut self, partition: &Ownership, taken: Budget) {
+        let reserve = self.reserve.minus(partition.prefetched());
+        self.pool = self.pool.minus(taken.minus(reserve));
+    }
 }

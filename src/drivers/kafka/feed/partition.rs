@@ -1,15 +1,27 @@
-//! The records and the progress of one assigned partition. Does no I/O, and takes the time as an argument.
+//! The records, the deliveries and the progress of one assigned partition. Does no I/O, and takes the time as an
+//! argument.
+//!
+//! The fetcher pushes records into a [`Partition`]. The driver takes them as [`Token`]s, and finishes or requeues
+//! those. Each step updates the [`Checkpoint`], which the group member commits. An [`Ownership`] ties each token to one
+//! assignment of the partition, so that a late ack cannot finish a record after a rebalance or a truncation.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
-use super::Feed;
-use super::token::{Entry, Ownership, Token};
+use uuid::Uuid;
+
+use super::{Feed, stale};
 use crate::drivers::kafka::checkpoint::Checkpoint;
-use crate::drivers::kafka::corruption::Corruption;
 use crate::drivers::kafka::message::{Incoming, Stored};
-use crate::drivers::kafka::names::Role;
+use crate::drivers::kafka::names::{Role, Topic};
+use crate::drivers::kafka::signals::BadBatch;
+use crate::engine::WaitingRetry;
+use crate::error::Result;
+use crate::message::Message;
 
 /// The memory of a record besides its content.
 const OVERHEAD: usize = 300;
@@ -19,16 +31,16 @@ const OVERHEAD: usize = 300;
 ///
 /// A record that kills the process does so before the next regular commit. It is among the first that the next owner
 /// delivers, so from then on its crashes count. Records that are newer than the assignment cannot have killed an owner.
-const COUNTED_FETCHES: u32 = 20;
+const COMMITTED_FETCHES: u32 = 20;
 
-/// The part of a fetch that is still free, or another amount of records.
+/// A number of records and bytes, usually what a fetch may still take.
 #[derive(Clone, Copy)]
-pub(in crate::drivers::kafka) struct Room {
+pub(in crate::drivers::kafka) struct Budget {
     pub(in crate::drivers::kafka) records: usize,
     pub(in crate::drivers::kafka) bytes: usize,
 }
 
-impl Room {
+impl Budget {
     pub(super) fn minus(self, other: Self) -> Self {
         Self {
             records: self.records.saturating_sub(other.records),
@@ -64,7 +76,19 @@ pub(in crate::drivers::kafka) enum Flow {
     Paused,
 }
 
-/// Each record below `position` is finished, in flight, in `ready` or in `delayed`. Dropping this loses its tokens.
+/// The batch at which a partition has stopped.
+#[derive(Clone)]
+pub(in crate::drivers::kafka) struct Corruption {
+    pub(in crate::drivers::kafka) batch: BadBatch,
+    /// The first offset after the batch, once it is known.
+    pub(in crate::drivers::kafka) end: Option<i64>,
+    pub(in crate::drivers::kafka) recheck_at: Instant,
+}
+
+/// One assigned partition. The feed's `assignment` lock protects it.
+///
+/// Each record below `position` is finished, in flight, in `ready` or in `delayed`. A record that is in none of them
+/// would hold back the committed offset. Dropping this marks its tokens as lost.
 pub(in crate::drivers::kafka) struct Partition {
     pub(in crate::drivers::kafka) ownership: Arc<Ownership>,
     pub(in crate::drivers::kafka) checkpoint: Checkpoint,
@@ -79,18 +103,20 @@ pub(in crate::drivers::kafka) struct Partition {
     pub(in crate::drivers::kafka) corruption: Option<Corruption>,
     /// True if the partition has had a backlog since its topic last ran out of records.
     pub(super) is_busy: bool,
-    /// True if the partition had used up its [share](super::shares) at the last fetch.
+    /// True if the partition had used up its [share](super::Shares) at the last fetch.
     pub(super) is_throttled: bool,
     position: i64,
     /// The end of the partition at the time of its assignment.
     first_end: i64,
     /// Sorted by offset.
     ready: VecDeque<Entry>,
+    /// The records that are not due yet, by due time and offset.
     delayed: BTreeMap<(SystemTime, i64), Entry>,
     ready_bytes: usize,
     delayed_bytes: usize,
-    /// The offset from which no record starts, as of the last fetch.
+    /// The offset from which no record is delivered, because the commit metadata is full. Set by `prepare`.
     barrier: i64,
+    /// The fetches that count toward [`COMMITTED_FETCHES`].
     fetches: u32,
 }
 
@@ -217,7 +243,7 @@ impl Partition {
         }
     }
 
-    /// Passes offsets that have nothing to handle, such as the marker of a transaction.
+    /// Finishes offsets that have nothing to handle, such as the marker of a transaction.
     pub(in crate::drivers::kafka) fn skip_to(&mut self, position: i64) {
         self.checkpoint.finish(self.position..position);
         self.position = self.position.max(position);
@@ -245,34 +271,34 @@ impl Partition {
     }
 
     /// Puts up to `share` records in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&mut self, share: usize, room: &mut Room, tokens: &mut Vec<Token>) -> bool {
+    pub(super) fn take(&mut self, share: usize, budget: &mut Budget, tokens: &mut Vec<Token>) -> bool {
         let mut entries = Vec::with_capacity(share.min(self.ready.len()));
-        while entries.len() < share.min(room.records)
-            && room.bytes > 0
+        while entries.len() < share.min(budget.records)
+            && budget.bytes > 0
             && self.may_start()
             && let Some(entry) = self.ready.pop_front()
         {
             self.ready_bytes -= weight(&entry.stored);
-            room.bytes = room.bytes.saturating_sub(entry.stored.size());
+            budget.bytes = budget.bytes.saturating_sub(entry.stored.size());
             entries.push(entry);
         }
-        room.records -= entries.len();
+        budget.records -= entries.len();
         for run in entries.chunk_by(|a, b| a.offsets.end == b.offsets.start && a.crashes == b.crashes) {
             self.checkpoint.deliver(run[0].offsets.start..run[run.len() - 1].offsets.end, run[0].crashes);
         }
-        let must_count = if entries.iter().any(|entry| entry.crashes > 0) {
+        let must_commit = if entries.iter().any(|entry| entry.crashes > 0) {
             self.fetches = 0;
             true
         } else {
             let has_old = entries.first().is_some_and(|entry| entry.offsets.end <= self.first_end);
             self.fetches = self.fetches.saturating_add(u32::from(has_old));
-            has_old && self.fetches <= COUNTED_FETCHES
+            has_old && self.fetches <= COMMITTED_FETCHES
         };
         tokens.extend(entries.into_iter().map(|entry| {
             let retry = self.checkpoint.retry(entry.offset());
             Token::new(&self.ownership, entry, retry)
         }));
-        must_count && self.has_commits()
+        must_commit && self.has_commits()
     }
 
     /// Finishes deliveries. Adjacent offsets finish together, because each change of the checkpoint is slow.
@@ -309,12 +335,211 @@ impl Drop for Partition {
     }
 }
 
+/// One assignment of a partition to this member. If the partition returns, it gets a new one.
+///
+/// A rebalance first calls [`revoke`](Self::revoke), after which no handler starts, and waits for the running ones,
+/// which can still settle. After [`lose`](Self::lose), settlements are refused as stale. Neither step is ever undone.
+pub(in crate::drivers::kafka) struct Ownership {
+    pub(super) feed: Weak<Feed>,
+    pub(super) role: Role,
+    pub(in crate::drivers::kafka) partition: i32,
+    is_revoked: AtomicBool,
+    is_lost: AtomicBool,
+    /// The number of deliveries on which the program is working.
+    in_use: AtomicUsize,
+    /// The deliveries that count toward the [share](super::Shares) of the partition, and their size.
+    prefetched: AtomicUsize,
+    prefetched_bytes: AtomicUsize,
+}
+
+impl Ownership {
+    pub(super) fn new(feed: Weak<Feed>, role: Role, partition: i32) -> Arc<Self> {
+        Arc::new(Self {
+            feed,
+            role,
+            partition,
+            is_revoked: false.into(),
+            is_lost: false.into(),
+            in_use: 0.into(),
+            prefetched: 0.into(),
+            prefetched_bytes: 0.into(),
+        })
+    }
+
+    pub(in crate::drivers::kafka) fn revoke(&self) {
+        self.is_revoked.store(true, SeqCst);
+    }
+
+    pub(super) fn lose(&self) {
+        self.revoke();
+        self.is_lost.store(true, SeqCst);
+    }
+
+    pub(in crate::drivers::kafka) fn is_revoked(&self) -> bool {
+        self.is_revoked.load(SeqCst)
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost.load(SeqCst)
+    }
+
+    pub(super) fn prefetched(&self) -> Budget {
+        Budget { records: self.prefetched.load(SeqCst), bytes: self.prefetched_bytes.load(SeqCst) }
+    }
+
+    /// Returns true if a prefetched delivery is waiting for a worker.
+    pub(super) fn has_waiting(&self) -> bool {
+        self.prefetched.load(SeqCst) > self.in_use.load(SeqCst)
+    }
+
+    pub(in crate::drivers::kafka) fn is_in_use(&self) -> bool {
+        self.in_use.load(SeqCst) > 0 && !self.is_lost()
+    }
+}
+
+/// An unfinished record.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) stored: Stored,
+    /// The offset of the record, after those that compaction and transactions have left empty. They finish with it.
+    pub(super) offsets: Range<i64>,
+    /// The number of earlier deliveries that ended with a crash.
+    pub(super) crashes: u8,
+}
+
+impl Entry {
+    pub(super) fn offset(&self) -> i64 {
+        self.offsets.end - 1
+    }
+}
+
+/// One delivery of a record.
+#[derive(Clone)]
+pub(in crate::drivers::kafka) struct Token(Arc<Delivery>);
+
+struct Delivery {
+    ownership: Arc<Ownership>,
+    entry: Entry,
+    /// The retry that an earlier delivery has left.
+    retry: Option<WaitingRetry>,
+    is_in_use: AtomicBool,
+    is_settled: AtomicBool,
+    /// The size with which the delivery counts as prefetched, or 0.
+    prefetched_bytes: AtomicUsize,
+}
+
+impl Token {
+    pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry, retry: Option<WaitingRetry>) -> Self {
+        let ownership = Arc::clone(ownership);
+        Self(Arc::new(Delivery {
+            ownership,
+            entry,
+            retry,
+            is_in_use: false.into(),
+            is_settled: false.into(),
+            prefetched_bytes: 0.into(),
+        }))
+    }
+
+    /// Returns the record at the first call. The engine can repeat an action, or requeue after an unknown outcome.
+    pub(super) fn settle(&self) -> Option<&Entry> {
+        (!self.0.is_settled.swap(true, SeqCst)).then_some(&self.0.entry)
+    }
+
+    pub(in crate::drivers::kafka) fn message(&self, topic: &Topic) -> Message {
+        self.0.entry.stored.message(topic).with_unsettled_deliveries(self.0.entry.crashes.into())
+    }
+
+    pub(super) fn offset(&self) -> i64 {
+        self.0.entry.offset()
+    }
+
+    pub(in crate::drivers::kafka) fn retry(&self) -> Option<WaitingRetry> {
+        self.0.retry
+    }
+
+    /// Counts a new delivery toward the share of its partition.
+    pub(in crate::drivers::kafka) fn enter_prefetch(&self, message: &Message) {
+        let bytes = message.size().max(1);
+        self.0.prefetched_bytes.store(bytes, SeqCst);
+        self.0.ownership.prefetched.fetch_add(1, SeqCst);
+        self.0.ownership.prefetched_bytes.fetch_add(bytes, SeqCst);
+    }
+
+    pub(in crate::drivers::kafka) fn leave_prefetch(&self) {
+        self.0.leave_prefetch();
+    }
+
+    /// Returns the feed of a delivery that is not lost.
+    pub(in crate::drivers::kafka) fn feed(&self) -> Result<Arc<Feed>> {
+        self.0.ownership.feed.upgrade().filter(|_| !self.is_lost()).ok_or_else(stale)
+    }
+
+    /// Returns the partition and the identity of the record, if it was read from a dead-letter topic.
+    pub(in crate::drivers::kafka) fn dead_letter(&self) -> Option<(i32, Uuid)> {
+        (self.role() == Role::DeadLetters).then(|| (self.partition(), self.0.entry.stored.identity))
+    }
+
+    pub(in crate::drivers::kafka) fn role(&self) -> Role {
+        self.0.ownership.role
+    }
+
+    pub(crate) fn partition(&self) -> i32 {
+        self.0.ownership.partition
+    }
+
+    /// Returns true if both deliveries belong to the same assignment of a partition.
+    pub(crate) fn has_same_owner(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0.ownership, &other.0.ownership)
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.0.ownership.is_lost()
+    }
+
+    /// Notes that the program begins or interrupts its work. Returns false if the partition is revoked, so no work may
+    /// begin.
+    pub(crate) fn set_in_use(&self, in_use: bool) -> bool {
+        // Counts first, so that a rebalance either sees this delivery, or is seen here.
+        self.0.count(in_use);
+        let is_revoked = self.0.ownership.is_revoked();
+        if is_revoked {
+            self.0.count(false);
+        }
+        !is_revoked
+    }
+}
+
+impl Delivery {
+    fn leave_prefetch(&self) {
+        if let bytes @ 1.. = self.prefetched_bytes.swap(0, SeqCst) {
+            self.ownership.prefetched.fetch_sub(1, SeqCst);
+            self.ownership.prefetched_bytes.fetch_sub(bytes, SeqCst);
+        }
+    }
+
+    fn count(&self, in_use: bool) {
+        match (self.is_in_use.swap(in_use, SeqCst), in_use) {
+            (false, true) => self.ownership.in_use.fetch_add(1, SeqCst),
+            (true, false) => self.ownership.in_use.fetch_sub(1, SeqCst),
+            _ => return,
+        };
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        self.count(false);
+        self.leave_prefetch();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Weak;
     use std::time::UNIX_EPOCH;
 
-    use super::{Checkpoint, Incoming, Partition, Polled, Role, Room, Stored, Token};
+    use super::{Budget, Checkpoint, Incoming, Partition, Polled, Role, Stored, Token};
 
     fn new(checkpoint: Checkpoint, end: i64) -> Partition {
         Partition::new(Weak::new(), Role::Main, 0, checkpoint, end)
@@ -329,13 +554,13 @@ mod tests {
     fn counted(mut partition: Partition) -> impl Iterator<Item = i64> {
         (0..200).filter(move |offset| {
             push(&mut partition, *offset);
-            partition.take(1, &mut Room { records: 1, bytes: 1 }, &mut Vec::new())
+            partition.take(1, &mut Budget { records: 1, bytes: 1 }, &mut Vec::new())
         })
     }
 
     fn take(partition: &mut Partition) -> Vec<Token> {
         let mut tokens = Vec::new();
-        partition.take(usize::MAX, &mut Room { records: usize::MAX, bytes: usize::MAX }, &mut tokens);
+        partition.take(usize::MAX, &mut Budget { records: usize::MAX, bytes: usize::MAX }, &mut tokens);
         tokens
     }
 

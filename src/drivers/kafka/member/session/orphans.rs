@@ -1,4 +1,4 @@
-//! Finds partitions that no member of the group reads.
+//! Finds "orphans": partitions that were added to a topic, and that the group has assigned to no member.
 //!
 //! With the classic protocol, the leader of a group watches only its own topics for new partitions. Another member
 //! notices them and joins again, but with an unchanged request, so the coordinator starts no rebalance
@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::rebalance::Group;
+use super::Group;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
+use crate::drivers::kafka::clients::{Inspector, without};
 use crate::drivers::kafka::feed::Feed;
-use crate::drivers::kafka::inspector::{Inspector, without};
 use crate::drivers::kafka::names::Role;
 use crate::error::{Chain, Escaped, Result};
 
@@ -20,17 +20,22 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// The search of one member, which outlasts its consumers.
 #[derive(Default)]
-pub(super) struct Orphans {
+pub(in crate::drivers::kafka::member) struct Orphans {
     search_at: Option<Instant>,
+    /// True if the last search found an orphan. A second search after [`GRACE`] must confirm it.
     has_found: bool,
     /// For each topic, the number of partitions for which the member has joined again. It does so only once, because
     /// the owner may be another program that commits nothing.
-    remedied: HashMap<String, usize>,
+    rejoined_for: HashMap<String, usize>,
 }
 
 impl Orphans {
     /// Returns true if the member must leave the group, and join it again. Blocks if a search is due.
-    pub(super) fn needs_rebalance(&mut self, group: &Group, inspector: Inspector<'_>) -> bool {
+    pub(in crate::drivers::kafka::member) fn needs_rebalance(
+        &mut self,
+        group: &Group,
+        inspector: Inspector<'_>,
+    ) -> bool {
         let interval = inspector.clients.cluster.options.refresh_interval();
         if SystemClock.now() < *self.search_at.get_or_insert(after(SystemClock.now(), interval.min(GRACE))) {
             return false;
@@ -58,17 +63,17 @@ impl Orphans {
                 target: LOG, topic,
                 "a partition appears to be unassigned; rejoining the consumer group to trigger a rebalance"
             );
-            self.remedied.insert(topic, count);
+            self.rejoined_for.insert(topic, count);
         }
         is_confirmed
     }
 
-    /// Returns the number of partitions of a topic if one of another member has records, but no commit.
+    /// Returns the topic's partition count if a partition that this member does not own has records, but no commit.
     fn search(&self, group: &Group, inspector: Inspector<'_>, feed: &Feed) -> Result<Option<usize>> {
         let (topic, owned) = (&feed.topic, group.owned(feed));
         let mut others = inspector.partitions(topic)?;
         let count = others.len();
-        others.retain(|id| !owned.contains(id) && self.remedied.get(&topic.name) != Some(&count));
+        others.retain(|id| !owned.contains(id) && self.rejoined_for.get(&topic.name) != Some(&count));
         let uncommitted = without(&others, &inspector.commits(topic, &others)?);
         Ok(inspector.stored(topic, &uncommitted)?.values().any(|stored| !stored.is_empty()).then_some(count))
     }

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::sync::Mutex;
 
-use super::Properties;
-use super::connection::LIMIT;
-use super::deliveries::{BATCH, Deliveries, Token};
+use super::connection::{BATCH, CALL_TIMEOUT};
+use super::deliveries::{Deliveries, Token};
+use super::message::Properties;
 use crate::clock::{Clock, SystemClock, within};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-/// The limits for one sorted run. The engine waits for 10 s.
+/// The limits for one call of [`receive_sorted`]. The engine waits 10 s for a fetch.
 const MAX_TIME: Duration = Duration::from_secs(5);
 const MAX_BYTES: usize = 64 << 20;
 const MAX_RECEIVES: usize = 64;
@@ -27,7 +27,10 @@ const MAX_RECEIVES: usize = 64;
 const WAIT: Duration = Duration::from_secs(1);
 
 /// Receives up to `max` messages, oldest first. After an error, returns those that it has, too.
-pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message, Token)>, Result<()>) {
+pub(super) async fn receive_sorted(
+    deliveries: &Deliveries,
+    max: usize,
+) -> (Vec<(Message, Token)>, Result<()>) {
     let end = SystemClock.now() + MAX_TIME.min(deliveries.receiver.lease / 2);
     let (mut all, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
     loop {
@@ -61,27 +64,32 @@ pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message
     (all, result)
 }
 
+/// Reads a value from the SQS properties of a message.
 fn sent<T: Default>(message: &Message, read: impl FnOnce(&Properties) -> T) -> T {
     message.metadata().map(read).unwrap_or_default()
 }
 
 async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
-    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, WAIT))).await;
+    let received = within(&SystemClock, CALL_TIMEOUT, Box::pin(deliveries.receive(max, WAIT))).await;
     received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")))
 }
 
 type Held = VecDeque<(Message, Token)>;
 
-/// The sorted messages that a source has not fetched yet, and the start of their leases.
+/// The sorted messages that a source has received but not fetched yet, and the time at which their leases were last
+/// set.
+///
+/// They are invisible in SQS, so the source must call [`requeue`](Self::requeue) when it stops.
 #[derive(Default)]
 pub(super) struct Sorted(Mutex<(Held, Option<Instant>)>);
 
 impl Sorted {
+    /// Returns the oldest messages. Receives and sorts the next run if none are left.
     pub(super) async fn take(&self, deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
         let (held, leased_at) = &mut *self.0.lock().await;
         let now = SystemClock.now();
         if held.is_empty() {
-            let (messages, result) = gather(deliveries, usize::MAX).await;
+            let (messages, result) = receive_sorted(deliveries, usize::MAX).await;
             (*held, *leased_at) = (messages.into(), Some(now));
             result?;
         }

@@ -1,69 +1,32 @@
-//! Commits the checkpoints of a member.
+//! The thread that commits the progress of a group member, at intervals and on request.
+//!
+//! Each consumed topic (a [`Feed`]) has a [`Checkpoint`] for each partition. A commit sends those that have changed. A
+//! "renewal" sends the unchanged ones, too, so that the broker does not expire them.
 //!
 //! Kafka accepts a commit for the partition of another member, and one that goes back. So one lock covers reading the
 //! checkpoints and committing them, and a rebalance takes that lock before it gives a partition away.
 
-use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
-use tokio::sync::oneshot;
 
-use super::rebalance::{Consumer, Group};
+use super::{Consumer, Group};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
-use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
+use crate::drivers::kafka::checkpoint::{Checkpoint, MAX_METADATA_LEN};
+use crate::drivers::kafka::clients::Inspector;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Ownership};
-use crate::drivers::kafka::inspector::Inspector;
 use crate::drivers::kafka::native::commits::write_as_member;
 use crate::drivers::kafka::options::RENEWAL_INTERVAL;
-use crate::drivers::kafka::threads::panicked;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time between warnings while commits fail. They do so in each rebalance, so the first failure gets none.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-
-type Waiter = oneshot::Sender<Result<()>>;
-
-/// The callers that wait for the next commit.
-#[derive(Default)]
-pub(super) struct Requests {
-    waiters: Mutex<Vec<Waiter>>,
-    changed: Condvar,
-    /// The start of the first commit that has not succeeded yet.
-    pending_since: Mutex<Option<Instant>>,
-    /// The error of the last commit.
-    pub(super) failure: Mutex<Option<Error>>,
-}
-
-impl Requests {
-    /// Starts a commit now, and returns its result.
-    pub(super) fn commit(&self) -> impl Future<Output = Result<()>> + use<> {
-        let ((waiter, result), mut waiters) = (oneshot::channel(), self.waiters.lock());
-        waiters.retain(|waiter| !waiter.is_closed());
-        waiters.push(waiter);
-        self.changed.notify_one();
-        async { result.await.map_err(|_| panicked())? }
-    }
-
-    /// Returns the time for which the member has waited for the coordinator to reply.
-    pub(super) fn age(&self) -> Duration {
-        self.pending_since.lock().map_or(Duration::ZERO, |since| SystemClock.now() - since)
-    }
-
-    /// Waits for the time of the next commit.
-    fn next(&self, interval: Duration) -> Vec<Waiter> {
-        let mut waiters = self.waiters.lock();
-        self.changed.wait_while_for(&mut waiters, |waiters| waiters.is_empty(), interval);
-        take(&mut waiters)
-    }
-}
 
 /// Commits at intervals and on request, until the member `has_ended`.
 pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
@@ -72,7 +35,7 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     loop {
         let waiters = group.shared.commits.next(options.commit_interval);
         if has_ended() {
-            // The next consumer of the member serves them, and until then their time limits apply.
+            // The next consumer of the member serves them, and until then their timeouts apply.
             return group.shared.commits.waiters.lock().extend(waiters);
         }
         let (mut committer, feeds) = (group.committer.lock(), group.shared.feeds());
@@ -86,7 +49,8 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
             }
         }
         let result = committer.commit(consumer, &feeds);
-        // Only a reply ends the silence of the coordinator. A commit without offsets would send nothing, and seem to succeed.
+        // Only a reply ends the silence of the coordinator. A commit without offsets would send nothing, and seem to
+        // succeed.
         if result.as_ref().is_err_and(is_unanswered) {
             renew_at = SystemClock.now();
         }
@@ -96,14 +60,16 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
     }
 }
 
+/// The state that lasts from one commit to the next. It lives in the lock that the top of this file describes.
 pub(super) struct Committer {
     /// The longest metadata to send, and the longest that the broker has accepted.
     limit: usize,
     accepted: usize,
+    /// The time from which a failed commit is logged as a warning.
     warn_at: Option<Instant>,
 }
 
-/// A checkpoint on its way to the coordinator.
+/// A snapshot of a checkpoint that is being committed.
 struct Change<'a> {
     feed: &'a Feed,
     ownership: Arc<Ownership>,
@@ -112,7 +78,7 @@ struct Change<'a> {
 
 impl Committer {
     pub(super) fn new() -> Self {
-        Self { limit: LONGEST_TEXT, accepted: 0, warn_at: None }
+        Self { limit: MAX_METADATA_LEN, accepted: 0, warn_at: None }
     }
 
     /// Commits the partitions that have changed. Blocks, and can do so until a coordinator that has died is replaced.
@@ -157,6 +123,7 @@ impl Committer {
         result
     }
 
+    /// Sends a commit. Repeats it with shorter metadata while the broker refuses that as too large.
     fn send_all(&mut self, consumer: &Consumer, changes: &[Change<'_>]) -> KafkaResult<()> {
         loop {
             let texts: Vec<_> = changes.iter().map(|change| change.checkpoint.write(self.limit)).collect();
@@ -170,8 +137,9 @@ impl Committer {
         }
     }
 
+    /// Lowers the limit to halfway between the longest accepted length and the `refused` one.
     fn shorten(&mut self, refused: usize) {
-        if self.limit == LONGEST_TEXT {
+        if self.limit == MAX_METADATA_LEN {
             let text = "the broker rejected the commit metadata as too large, so a restart may redeliver \
                 finished records; set `offset.metadata.max.bytes` to 4096 on the brokers";
             tracing::warn!(target: LOG, "{}", Escaped(&text));
@@ -196,6 +164,7 @@ fn identify_before_renewal(group: &Group, feeds: &[Arc<Feed>]) {
     }
 }
 
+/// Takes a snapshot of the partitions that need a commit. A changed one counts as uncommitted until the reply.
 fn changes(feed: &Feed) -> Vec<Change<'_>> {
     let mut assignment = feed.assignment();
     let changed = assignment.partitions.values_mut().filter(|partition| partition.needs_commit());
@@ -241,13 +210,14 @@ fn is_about_topic(error: &KafkaError) -> bool {
     error.rdkafka_error_code().is_some_and(|code| codes.contains(&code))
 }
 
+/// Maps the error for one topic, and notes in its feed if the topic is missing or needs a check.
 fn fail(feed: &Feed, cause: KafkaError) -> Error {
     let is_about_topic = is_about_topic(&cause);
     let error = Request::read("commit", &feed.topic).failed(cause);
     if error.kind() == ErrorKind::NotFound {
         feed.fail(error.clone());
     } else if is_about_topic {
-        feed.is_suspect.store(true, SeqCst);
+        feed.needs_check.store(true, SeqCst);
     }
     error
 }
