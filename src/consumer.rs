@@ -11,8 +11,6 @@
 
 #![expect(clippy::vec_box, reason = "a message moves between collections many times, mostly under the lock")]
 
-mod announcer;
-mod batch;
 mod call;
 mod callee;
 mod clocked;
@@ -20,7 +18,6 @@ mod consumers;
 mod control;
 #[doc(hidden)] // shown as `windlass::deliveries`
 pub mod deliveries;
-mod drain;
 mod event;
 #[cfg(feature = "metrics")]
 pub(crate) mod exporters;
@@ -32,7 +29,6 @@ mod intake;
 mod journal;
 mod keys;
 mod lifecycle;
-mod limits;
 mod log;
 mod losses;
 mod neighbours;
@@ -46,17 +42,13 @@ mod reserver;
 mod retry_limits;
 mod running;
 mod scheduler;
-mod setters;
 mod settings;
 mod settle;
 mod signal;
-mod span;
-mod spare_boxes;
 mod stall;
 mod status;
 mod successes;
 mod supervisor;
-mod tempo;
 mod verdict;
 mod watcher;
 mod worker;
@@ -70,8 +62,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+
 pub use crate::handler::retry_policy::RetryPolicy;
-pub use batch::BatchConsumer;
+pub use settings::BatchConsumer;
 pub use consumers::Consumers;
 pub use event::ConsumerEvent;
 pub use handle::ConsumerHandle;
@@ -90,8 +83,7 @@ use self::callee::{Callee, OneByOne};
 use self::keys::KeyOf;
 use self::on_result::erase;
 use self::scheduler::RateLimit;
-use self::setters::setters;
-use self::settings::Settings;
+use self::settings::{setters, Settings};
 use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
 use crate::codec::queue::Queue;

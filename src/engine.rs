@@ -15,23 +15,16 @@
 // `fetch`, `settle`, `sweep`, `check` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.
 
-mod allowance;
 mod batches;
 mod budget;
 mod buffer;
-mod check;
 mod checks;
 mod crashes;
 mod delayed;
 mod driver;
-mod dropped;
 mod facts;
 mod fetch;
-mod guard;
-mod holds;
-mod key_watch;
 mod keys;
-mod lease;
 pub(crate) mod log;
 mod pace;
 mod parallel;
@@ -41,7 +34,6 @@ mod release;
 mod reply;
 mod retries;
 mod retry_marker;
-mod retry_store;
 mod settle;
 mod shared;
 mod state;
@@ -54,6 +46,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+
 
 #[cfg(any(
     feature = "bullmq",
@@ -72,7 +65,7 @@ pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
 pub use facts::SourceFacts;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
-pub use retry_store::{RetryStore, WaitingRetry};
+pub use facts::{RetryStore, WaitingRetry};
 pub use surplus::SortedQueue;
 
 pub use crate::broker::backend::{
@@ -82,7 +75,7 @@ pub use crate::broker::backend::{
     Survey, Tools, Totals, View, Visitor,
 };
 pub use crate::message::scheduling::PriorityScale;
-pub use crate::source::destination::Destination;
+pub use crate::source::dead_letter::Destination;
 pub use crate::source::retry_limits::RetryLimits;
 
 use self::recovery::Call;
@@ -90,9 +83,7 @@ use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
-use crate::source::{
-    Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Reader, Receipt, Settlement, SourceState,
-};
+use crate::source::{Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Reader, Receipt, Settlement, SourceState};
 
 /// A [`MessageSource`] on top of a [`Driver`].
 ///
@@ -232,6 +223,6 @@ impl<D: Driver> fmt::Debug for Engine<D> {
 
 impl<D: Driver> Drop for Engine<D> {
     fn drop(&mut self) {
-        dropped::close(&self.0);
+        release::close(&self.0);
     }
 }

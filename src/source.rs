@@ -6,9 +6,7 @@
 mod background;
 pub(crate) mod crashes;
 mod custom;
-mod dead_letter;
-pub(crate) mod destination;
-mod drop_guard;
+pub(crate) mod dead_letter;
 mod drops;
 pub(crate) mod expiry;
 #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
@@ -32,9 +30,7 @@ mod options;
 mod prefetch;
 mod receipt;
 mod retention;
-mod retry_in_place;
 pub(crate) mod retry_limits;
-mod risk;
 mod settlement;
 mod state;
 
@@ -44,25 +40,26 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all, ready};
 use tokio::sync::watch;
 
+
 pub use dead_letter::DeadLetter;
 pub use options::{Body, SourceOptions};
 pub use prefetch::Prefetch;
 pub(crate) use prefetch::{PartitionLimits, Reader};
 pub use receipt::Receipt;
-pub use risk::Risk;
+pub use options::Risk;
 pub use settlement::{Cause, Nack, Settlement};
 
 pub(crate) use background::{Background, BackgroundKeeper};
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
-pub(crate) use destination::{Destination, log_dead_letter};
-pub(crate) use drop_guard::DropGuard;
+pub(crate) use dead_letter::{Destination, log_dead_letter};
+pub(crate) use drops::DropGuard;
 pub(crate) use drops::Drops;
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub use keys::KeyFacts;
 pub(crate) use keys::LastKeyFacts;
 pub(crate) use receipt::Issuer;
 pub(crate) use retention::within_retention;
-pub(crate) use retry_in_place::RetryInPlace;
+pub(crate) use state::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 pub(crate) use state::{

@@ -15,12 +15,11 @@ use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::event::ConsumerEvent;
-use super::in_flight::{InFlight, Notes, RouteTurn};
+use super::in_flight::{InFlight, Notes, RouteTurn, SpareBoxes};
 use super::log::ResultLog;
 use super::progress::Progress;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Rules, Scheduler};
-use super::spare_boxes::SpareBoxes;
 use super::stall::{Situation, StallDetector};
 use super::status::{ShutdownReport, Stats, Status};
 use super::successes::Successes;
@@ -33,6 +32,8 @@ use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Rec
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
+
+
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";

@@ -10,12 +10,13 @@ use tokio::task;
 
 use super::clocked;
 use super::control::{Control, LOG};
-use super::limits::{check_concurrency, check_rate_limit};
 use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Health;
+
+
 
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
 #[derive(Clone)]
@@ -195,3 +196,34 @@ impl fmt::Debug for ConsumerHandle {
         f.debug_struct("ConsumerHandle").field("status", &self.status()).finish_non_exhaustive()
     }
 }
+
+// JOINED: Checks the limits that can also change while a consumer runs.
+
+/// The highest `max_concurrent`. Each needs a task.
+const MOST_WORKERS: usize = 65_536;
+
+pub(super) fn check_concurrency(operation: &'static str, max: usize) -> Result<()> {
+    match max {
+        1..=MOST_WORKERS => Ok(()),
+        _ => Err(invalid(operation, format!("`max_concurrent` is {max}; use 1 to {MOST_WORKERS}"))),
+    }
+}
+
+pub(super) fn check_rate_limit(
+    operation: &'static str,
+    RateLimit { calls, period }: RateLimit,
+) -> Result<()> {
+    let fix = match calls {
+        0 => "allow at least 1 call, or pause the consumer",
+        _ if period.is_zero() => "use a longer period, such as 1 s",
+        _ => return Ok(()),
+    };
+    Err(invalid(operation, format!("`rate_limit` is {calls} calls in {period:?}; {fix}")))
+}
+
+pub(super) fn invalid(operation: &'static str, text: String) -> Error {
+    Error::new(ErrorKind::Invalid, operation).with_message(text)
+}
+
+
+

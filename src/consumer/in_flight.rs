@@ -6,15 +6,19 @@
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::mem::MaybeUninit;
 
 use smallvec::SmallVec;
 use tracing::Span;
+use parking_lot::Mutex;
 
 use super::verdict::Verdict;
 use crate::handler::{HandlerError, Outcome, Record, Routes};
 use crate::message::Message;
 use crate::source::crashes::{Losses, Suspicion};
 use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, RetryInPlace, Settlement};
+
+
 
 /// A value for each message of a call. A single one needs no allocation.
 pub(super) type Batch<T> = SmallVec<T, 1>;
@@ -223,3 +227,32 @@ impl Call {
         }
     }
 }
+
+// JOINED: Keeps the boxes of settled messages for the next ones.
+// JOINED:
+// JOINED: Messages arrive and leave in batches that overflow the small caches of an allocator, and often on different threads.
+
+/// The largest number of spare boxes, which take about 150 kB.
+const MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct SpareBoxes(Mutex<Vec<Box<MaybeUninit<InFlight>>>>);
+
+impl SpareBoxes {
+    /// Returns empty boxes without end. The iterator holds a lock.
+    pub(super) fn take(&self) -> impl Iterator<Item = Box<MaybeUninit<InFlight>>> {
+        let mut spare = self.0.lock();
+        std::iter::repeat_with(move || spare.pop().unwrap_or_else(Box::new_uninit))
+    }
+
+    pub(super) fn recycle(&self, messages: Vec<Box<InFlight>>) {
+        // The messages are dropped before the lock is taken, and the vector keeps its memory.
+        let emptied: Vec<_> = messages.into_iter().map(|in_flight| Box::take(in_flight).1).collect();
+        let mut spare = self.0.lock();
+        let room = MAX - spare.len();
+        spare.extend(emptied.into_iter().take(room));
+    }
+}
+
+
+

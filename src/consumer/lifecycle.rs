@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::control::{Control, State};
 use super::in_flight::{InFlight, Notes, RouteTurn};
-use super::span::LOG;
+use super::call::LOG;
 use super::verdict::Verdict;
 use crate::clock::after;
 use crate::codec::queue::is_dead_letter_queue;
@@ -15,6 +15,7 @@ use crate::handler::{Outcome, Record};
 use crate::message::Message;
 use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Delivery, Nack, RetryInPlace, Settlement, expiry, key_facts};
+
 
 /// The number of attempts in a full batch. Most failures have nothing to do with the messages.
 const FULL_ATTEMPTS: u32 = 2;

@@ -6,9 +6,10 @@ use std::task::Poll;
 
 use super::control::{Control, Reach};
 use super::running::LostMessage;
-use super::span::LOG;
+use super::call::LOG;
 use crate::error::Escaped;
 use crate::error::warnings::limited_warn;
+
 
 /// Never returns.
 pub(super) async fn run(control: Arc<Control>) {

@@ -13,11 +13,7 @@ mod backlog;
 mod forwarding;
 mod gate;
 mod isolation;
-mod rate;
 mod rates;
-mod refill;
-mod releases;
-mod route_lines;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -27,7 +23,7 @@ use std::time::{Duration, Instant};
 
 pub(super) use gate::Mode;
 pub(super) use isolation::Standing;
-pub(super) use rate::RateLimit;
+pub(super) use rates::RateLimit;
 pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
@@ -35,8 +31,6 @@ use self::forwarding::Forwarding;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
 use self::rates::Rates;
-use self::refill::{Refill, Space};
-use self::releases::{Releases, Scope};
 use super::in_flight::InFlight;
 use super::progress::StallReason;
 use super::stall::FailingKey;
@@ -45,6 +39,9 @@ use crate::clock::{after, earliest};
 use crate::handler::Concurrency;
 use crate::source::crashes::Suspicion;
 use crate::source::{Nack, Prefetch};
+use self::rules::{Rules, Order};
+use crate::consumer::in_flight::InFlight;
+use crate::consumer::status::{PauseReason, Status};
 
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
 const MAX_SETTLING: usize = 4_096;
@@ -681,3 +678,148 @@ impl Scheduler {
         self.releases.running = None;
     }
 }
+
+// JOINED: Lets a full backlog make room for many messages before it receives again.
+// JOINED:
+// JOINED: Behind a busy key, each settlement frees one place. Filling it at once would take one fetch for each message.
+
+/// The number of places for which a refill waits, unless that is more than an eighth of the backlog.
+const MAX_STEP: usize = 100;
+
+/// The longest time by which that delays the next message in the queue, whose key may be free.
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+struct Refill {
+    paused_until: Option<Instant>,
+}
+
+impl Refill {
+    /// Returns the end of the pause, if there is one.
+    fn deadline(&self) -> Option<Instant> {
+        self.paused_until
+    }
+
+    fn is_paused(&self) -> bool {
+        self.paused_until.is_some()
+    }
+
+    /// Begins a pause if the backlog is nearly full. `began` is the start of the call that has just made room, so a slow
+    /// call causes no pause.
+    fn note_progress(&mut self, space: Space, began: Instant) {
+        if !self.is_paused() && space.free <= space.step / 4 {
+            self.paused_until = Some(after(began, LONGEST_PAUSE));
+        }
+    }
+
+    /// Ends the pause when there is enough room, or when waiting would not make more.
+    fn review(&mut self, space: Space, is_moving: bool, now: Instant) {
+        self.paused_until.take_if(|end| space.free >= space.step || !is_moving || *end <= now);
+    }
+}
+
+/// The places in a backlog, for messages of its average size.
+#[derive(Clone, Copy)]
+struct Space {
+    free: usize,
+    /// The number of free places that are worth a refill.
+    step: usize,
+}
+
+impl Space {
+    /// `room` is the number of further messages that may arrive, whatever their size.
+    fn of(backlog: &Backlog, rules: &Rules, room: usize) -> Self {
+        let size = backlog.bytes().checked_div(backlog.len()).unwrap_or(0).max(1);
+        let free = room.min(rules.max_waiting_bytes.saturating_sub(backlog.bytes()) / size);
+        Self { free, step: MAX_STEP.min(backlog.len().min(rules.max_waiting) / 8) }
+    }
+}
+
+
+
+
+// JOINED: Follows the return of waiting and prefetched messages to the queue, and decides when they have waited for too long.
+
+/// The time between two checks whether waiting messages must return to the queue.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The waiting messages that return to the queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Unpinned,
+    All,
+}
+
+/// The releases of a consumer, one after another.
+#[derive(Default)]
+struct Releases {
+    wanted: Option<Scope>,
+    /// The number of messages in the release that runs.
+    running: Option<usize>,
+    review: Option<Review>,
+}
+
+struct Review {
+    at: Instant,
+    was_blocked: bool,
+}
+
+impl Releases {
+    /// Returns true if a release is wanted or runs. Nothing starts meanwhile, or it could overtake the released messages.
+    fn are_pending(&self) -> bool {
+        self.wanted.is_some() || self.running.is_some()
+    }
+
+    fn is_due(&self) -> bool {
+        self.wanted.is_some() && self.running.is_none()
+    }
+
+    fn want(&mut self, scope: Scope) {
+        self.wanted = self.wanted.max(Some(scope));
+    }
+
+    /// Begins the release that [is due](Self::is_due). Returns its messages, oldest first.
+    fn begin(&mut self, backlog: &mut Backlog) -> Option<Vec<Box<InFlight>>> {
+        let scope = self.wanted.take()?;
+        let messages = backlog.drain(|place| place.is_pinned && scope == Scope::Unpinned);
+        self.running = Some(messages.len());
+        Some(messages)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.review.as_ref().map(|review| review.at)
+    }
+
+    /// Asks for the release of messages that wait for too long, or that another consumer could handle while this one is blocked.
+    #[inline]
+    fn review(
+        &mut self,
+        backlog: &Backlog,
+        rules: &Rules,
+        rates: &Rates,
+        status: Status,
+        now: Instant,
+    ) {
+        let is_blocked = rules.order != Order::ByKeyThroughRetries
+            && (matches!(status, Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen))
+                || rates.is_closed() && backlog.len() > 0);
+        if let Some(review) = self.review.take_if(|review| review.at <= now)
+            && !self.are_pending()
+        {
+            if review.was_blocked && is_blocked {
+                self.want(Scope::All);
+            } else if rules.is_overdue(backlog.longest_wait(now)) {
+                self.want(Scope::Unpinned);
+            }
+        }
+        // Only an engine without an order returns its prefetched messages by itself.
+        let keeps_messages = rules.order != Order::None || !rules.has_engine;
+        let may_release_waiting = backlog.len() > 0 && (is_blocked || rules.longest_wait.is_some());
+        if self.review.is_none() && (may_release_waiting || is_blocked && keeps_messages) {
+            self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
+        }
+    }
+}
+
+
+

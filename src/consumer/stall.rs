@@ -3,26 +3,25 @@
 //! There is one rule: it is stalled if an [`Obstacle`] has kept it from finishing a message for 30 s. A pause and a blockage
 //! are known to last, so they count at once.
 
-mod checks;
-mod failed_calls;
-mod failing_key;
-mod streak;
 
 use std::time::{Duration, Instant};
+use std::fmt;
 
-pub(super) use failing_key::FailingKey;
-pub(super) use streak::Streak;
+use smallvec::SmallVec;
 
-use self::checks::Checks;
-use self::failed_calls::FailedCalls;
-use self::streak::{becomes_long_at, is_long};
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::Status;
 use crate::broker::LimitObstacle;
 use crate::clock::after;
-use crate::source::SourceState;
+use crate::source::{SourceState, Cause};
 use crate::source::crashes::neighbours::explain_suspect_of;
+use crate::message::Message;
+use crate::source::crashes::removal_advice;
+use crate::consumer::running::RunningCall;
+use crate::consumer::verdict::CallFailure;
+
+
 
 /// The time after which a setback that is not repeated is over. It exceeds the time limit of a fetch and its pause, and
 /// is shorter than a stall, so that a single error is no stall.
@@ -272,3 +271,329 @@ impl StallDetector {
         self.failures.last_error(now).map(|error| format!("last error: {error}"))
     }
 }
+
+// JOINED: The times of a series of failed calls. Does no I/O.
+
+/// The time without progress that is a stall.
+const STALL_AFTER: Duration = Duration::from_secs(30);
+
+/// The time by which a call must outlast the last failed one to count as healthy.
+const MARGIN: Duration = Duration::from_secs(30);
+
+/// Returns the time at which something has lasted for as long as a stall takes.
+fn becomes_long_at(since: Instant) -> Instant {
+    after(since, STALL_AFTER)
+}
+
+/// Returns true if something has lasted for as long as a stall takes.
+fn is_long(since: Instant, now: Instant) -> bool {
+    becomes_long_at(since) <= now
+}
+
+/// Failed calls with no success between them.
+#[derive(Clone, Copy)]
+pub(super) struct Streak {
+    /// The time of the first failure.
+    pub(super) since: Instant,
+    pub(super) last_at: Instant,
+    /// The duration of the last failed call, as far as it lies within the streak.
+    pub(super) last_took: Duration,
+}
+
+impl Streak {
+    pub(super) fn new(since: Instant) -> Self {
+        Self { since, last_at: since, last_took: Duration::ZERO }
+    }
+
+    /// Records a call that has just failed.
+    pub(super) fn extend(&mut self, began: Instant, now: Instant) {
+        self.last_at = now;
+        self.last_took = now.saturating_duration_since(began.max(self.since));
+    }
+
+    /// Returns true if a call that began after the last failure has run for so long that the fault seems to be over.
+    ///
+    /// The first success of a long job comes minutes after the end of an outage.
+    pub(super) fn is_outlasted_by(&self, began: Instant, now: Instant) -> bool {
+        let patience =
+            self.last_took.saturating_add(MARGIN).min(self.last_at.saturating_duration_since(self.since));
+        began >= self.last_at && now.saturating_duration_since(began) >= patience
+    }
+}
+
+
+
+
+// JOINED: Describes a key whose messages wait behind a failed one.
+
+/// The number of characters of a key that the log shows.
+const LONGEST_TEXT: usize = 100;
+
+/// An ordered key whose first message waits for a retry.
+pub(super) struct FailingKey {
+    pub(super) streak: Streak,
+    /// True if the program has only postponed the message, without a failure.
+    pub(super) is_postponed: bool,
+    text: Option<String>,
+    id: String,
+    advice: String,
+    error: Cause,
+}
+
+impl FailingKey {
+    pub(super) fn new(
+        text: Option<&str>,
+        message: &Message,
+        error: &Cause,
+        streak: Streak,
+    ) -> Self {
+        let text = text.map(|text| crate::error::text::shorten(text, LONGEST_TEXT));
+        let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
+        Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
+    }
+
+    /// Returns true if the key has been failing for as long as a stall takes.
+    pub(super) fn is_lasting(&self, now: Instant) -> bool {
+        is_long(self.streak.since, now)
+    }
+}
+
+impl fmt::Display for FailingKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { text, id, advice, error, .. } = self;
+        match text {
+            Some(text) => write!(f, "the failing message {id:?} is blocking the key {text:?}")?,
+            None => write!(f, "the failing message {id:?} is blocking later messages with its key")?,
+        }
+        write!(f, "; last error: {error}; {advice}")
+    }
+}
+
+
+
+
+// JOINED: Tells failures that stall a consumer from a bad message, and from a brief fault. Does no I/O.
+
+/// The number of different messages that must fail.
+const MESSAGES: usize = 3;
+
+/// The number of failed calls, or else their total duration. A replica sees only its share of the calls, so a few quick
+/// failures in a row happen to each service with occasional errors.
+const CALLS: u32 = 10;
+const WASTED: Duration = Duration::from_secs(30);
+
+/// The time between the first failure and the last one. Another replica may take the retries after a brief fault, and
+/// this one then sees no success.
+const SPAN: Duration = Duration::from_secs(15);
+
+/// The time in which a retry that is due must start here. Otherwise, another replica has it.
+const RETRY_WAIT: Duration = Duration::from_secs(10);
+
+/// The time for which failures count as going on, after the last retry was due.
+const MEMORY: Duration = Duration::from_secs(90);
+
+/// The failed calls of a consumer.
+pub(super) struct FailedCalls {
+    /// The time of the last ack, or else of the start.
+    acked_at: Instant,
+    has_acked: bool,
+    run: Option<Run>,
+    /// The error and the time of the last failure.
+    last: Option<(Cause, Instant)>,
+}
+
+/// The failures since the last ack.
+struct Run {
+    streak: Streak,
+    /// The time at which the last of the failed messages returns, or was dead-lettered.
+    due: Instant,
+    calls: u32,
+    wasted: Duration,
+    /// The key of the last failure, if the broker holds back its later messages.
+    key: Option<FailingKey>,
+    /// The fingerprints of the first [`MESSAGES`] different messages that count.
+    messages: SmallVec<u64, MESSAGES>,
+}
+
+impl Run {
+    fn new(since: Instant) -> Self {
+        Self {
+            streak: Streak::new(since),
+            due: since,
+            calls: 0,
+            wasted: Duration::ZERO,
+            key: None,
+            messages: SmallVec::new(),
+        }
+    }
+
+    fn add(&mut self, message: &Message) {
+        if self.messages.len() < MESSAGES {
+            let fingerprint = message.as_retried().fingerprint();
+            if !self.messages.contains(&fingerprint) {
+                self.messages.push(fingerprint);
+            }
+        }
+    }
+
+    /// Returns true if several messages keep failing.
+    fn is_telling(&self) -> bool {
+        self.messages.len() == MESSAGES
+            && (self.calls >= CALLS || self.wasted >= WASTED)
+            && after(self.streak.since, SPAN) <= self.streak.last_at
+    }
+
+    /// Returns true if a call that begins at this time continues the run.
+    fn covers(&self, began: Instant) -> bool {
+        began < after(self.due, MEMORY)
+    }
+}
+
+impl FailedCalls {
+    fn new(now: Instant) -> Self {
+        Self { acked_at: now, has_acked: false, run: None, last: None }
+    }
+
+    #[inline]
+    pub(super) fn note_ack(&mut self, now: Instant) {
+        self.acked_at = now;
+        self.has_acked = true;
+        self.run = None;
+    }
+
+    /// Records a call, whose message returns after `delay`. A batch is one call.
+    pub(super) fn note_failure(
+        &mut self,
+        began: Instant,
+        failure: &CallFailure,
+        delay: Duration,
+        now: Instant,
+    ) {
+        self.last = Some((failure.cause.clone(), now));
+        self.run.take_if(|run| !run.covers(began));
+        let since = failure.began(now).max(self.acked_at);
+        let run = self.run.get_or_insert_with(|| Run::new(since));
+        run.streak.extend(began, now);
+        run.due = run.due.max(after(now, delay));
+        run.calls = run.calls.saturating_add(1);
+        run.wasted = run.wasted.saturating_add(run.streak.last_took);
+    }
+
+    /// Records a message of the call that has just failed.
+    pub(super) fn note_failed_message(&mut self, message: &Message) {
+        // The retries of old bad messages say nothing about new ones. They can be most of the calls, as for a dead webhook.
+        if let Some(run) = self.run.as_mut().filter(|_| message.attempt() == 1 || !self.has_acked) {
+            run.add(message);
+        }
+    }
+
+    /// Records that the broker keeps the key of the last failed message waiting for its retry.
+    pub(super) fn note_held_key(&mut self, key: &str, message: &Message, error: &Cause) {
+        if let Some(run) = &mut self.run {
+            run.key = Some(FailingKey::new(Some(key), message, error, run.streak));
+        }
+    }
+
+    /// Returns a key that the broker holds for a retry, or whose retry may be among the `calls`.
+    #[inline]
+    fn held_key(&self, calls: &[RunningCall], now: Instant) -> Option<&FailingKey> {
+        let run = self.run.as_ref()?;
+        run.key.as_ref().filter(|_| calls.first().map_or(now, |call| call.since) < after(run.due, RETRY_WAIT))
+    }
+
+    /// Returns the times at which the [held key](Self::held_key) and the [failures](Self::going_on) end, if no call begins.
+    fn ends(&self) -> impl Iterator<Item = Instant> {
+        self.run.iter().flat_map(|run| [after(run.due, RETRY_WAIT), after(run.due, MEMORY)])
+    }
+
+    fn acked_at(&self) -> Instant {
+        self.acked_at
+    }
+
+    /// Returns the last error, unless the consumer has recovered from it long ago.
+    fn last_error(&self, now: Instant) -> Option<&Cause> {
+        let (error, _) =
+            self.last.as_ref().filter(|(_, at)| self.run.is_some() || now < after(*at, MEMORY))?;
+        Some(error)
+    }
+
+    /// Returns the failures since the last ack, unless they have ended. `calls` has the oldest first.
+    #[inline]
+    fn going_on(&self, calls: &[RunningCall], now: Instant) -> Option<&Run> {
+        let run = self.run.as_ref()?;
+        // A call that hangs until its timeout must not look like the end of the failures.
+        let goes_on = run.covers(calls.first().map_or(now, |call| call.since));
+        let has_recovered = calls.iter().any(|call| run.streak.is_outlasted_by(call.since, now));
+        (goes_on && !has_recovered).then_some(run)
+    }
+}
+
+
+
+
+// JOINED: Plans the checks for a stall. Does no I/O, and takes the time as an argument.
+// JOINED:
+// JOINED: Checks have a fixed beat. Those that could only repeat the last answer are left out, because each one would stop the
+// JOINED: controlled clock of a test that skips a day.
+
+/// The time between two checks.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+enum Checks {
+    /// The consumer is idle, and needs no timer.
+    None,
+    Due(Instant),
+    /// Nothing has happened since the last check. The beat goes on from `skipped`, and the next check is at `until`.
+    Resting {
+        skipped: Instant,
+        until: Option<Instant>,
+    },
+}
+
+impl Checks {
+    fn next(self) -> Option<Instant> {
+        match self {
+            Self::None => None,
+            Self::Due(at) => Some(at),
+            Self::Resting { until, .. } => until,
+        }
+    }
+
+    fn begin(&mut self, now: Instant) {
+        *self = Self::Due(after(now, INTERVAL));
+    }
+
+    /// Returns true once for each check that is due.
+    fn take(&mut self, now: Instant) -> bool {
+        let is_due = self.next().is_some_and(|at| at <= now);
+        if is_due {
+            *self = Self::None;
+        }
+        is_due
+    }
+
+    /// Leaves out the checks before `until`, or all of them.
+    fn rest(&mut self, until: Option<Instant>) {
+        if let Self::Due(skipped) = *self {
+            *self = Self::Resting { skipped, until: until.map(|until| beat(skipped, until)) };
+        }
+    }
+
+    /// Ends a rest, so that the next beat has a check.
+    #[cold]
+    fn resume(&mut self, now: Instant) {
+        if let Self::Resting { skipped, until } = *self {
+            *self = Self::Due(beat(skipped, until.map_or(now, |until| until.min(now))));
+        }
+    }
+}
+
+/// Returns the first beat from `first` on that is not before `time`.
+fn beat(first: Instant, time: Instant) -> Instant {
+    let beats = time.saturating_duration_since(first).as_nanos().div_ceil(INTERVAL.as_nanos());
+    after(first, INTERVAL.saturating_mul(beats.try_into().unwrap_or(u32::MAX)))
+}
+
+
+

@@ -1,17 +1,29 @@
 //! Watches all that changes outside of the lock: the time, the readiness, the circuit breakers and the source.
 
 use std::future::pending;
-use std::time::Instant;
+use std::time::{Instant, Duration};
+use std::hash::Hash;
+use std::mem::replace;
+use std::sync::Arc;
 
 use futures::future::select_all;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::watch;
+use rustc_hash::FxHashMap;
 
-use super::announcer::Announcer;
 use super::control::Control;
 use super::status::Status;
 use crate::clock::{Clock, earliest};
 use crate::handler::CircuitBreaker;
+use super::progress::{Progress, Stall, StallReason};
+use crate::error::Escaped;
+use crate::error::warnings::{Alarm, WarningLimit, limited_warn};
+use crate::source::SourceState;
+use crate::source::crashes::neighbours::explain_suspect_of;
+#[cfg(feature = "metrics")]
+use super::exporters::{Gauge, count, register};
+
+
 
 /// Lets the scheduler and the announcer follow each change. Never returns.
 pub(super) async fn run(control: &Control) {
@@ -62,3 +74,232 @@ async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {
         None => pending().await,
     }
 }
+
+// JOINED: Says in the log and in metrics when and why a consumer or a stream is throttled, paused or stalled.
+
+/// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
+const LONG_CALL: Duration = Duration::from_secs(600);
+
+pub(super) struct Announcer<'a> {
+    control: &'a Control,
+    /// The subject of the lines.
+    name: &'static str,
+    /// The status, and whether the circuits are closed and the source is blocked, at the last look at the progress.
+    seen: (Status, bool, bool),
+    /// The queue of the suspect, if that is another one.
+    throttle: Trouble<Option<Arc<str>>>,
+    /// The reason, and whether the stall is a pause.
+    stall: Trouble<(StallReason, bool)>,
+    /// The reasons that count in the gauges for holding back and for stalls.
+    #[cfg(feature = "metrics")]
+    counted: [Option<StallReason>; 2],
+    /// The start of the newest call that was logged as a long one.
+    long_call: Option<Instant>,
+    long_calls: WarningLimit,
+}
+
+/// A trouble with a line for its beginning and one for its end. Each kind has its own limit, so that one which comes and goes
+/// hides no other.
+struct Trouble<K> {
+    current: Option<(K, Instant)>,
+    alarms: FxHashMap<K, Alarm>,
+}
+
+impl<K: Clone + Eq + Hash> Trouble<K> {
+    fn new() -> Self {
+        Self { current: None, alarms: FxHashMap::default() }
+    }
+
+    /// Ends the current kind unless it is `next`. Returns it with its duration, if the log has its beginning.
+    fn end_unless(&mut self, next: Option<&K>, now: Instant) -> Option<(K, Duration)> {
+        let (kind, since) = self.current.take_if(|(kind, _)| Some(&*kind) != next)?;
+        self.alarms.get_mut(&kind)?.clear().then(|| (kind, now - since))
+    }
+
+    /// Returns true if the line about the beginning is due.
+    fn raise(&mut self, kind: &K, since: Instant, now: Instant) -> bool {
+        self.current.get_or_insert_with(|| (kind.clone(), since));
+        self.alarms.entry(kind.clone()).or_default().raise(now)
+    }
+
+    /// Returns the time at which a line that waits for its limit may be logged.
+    fn deadline(&self) -> Option<Instant> {
+        self.alarms.get(&self.current.as_ref()?.0)?.deadline()
+    }
+}
+
+impl<'a> Announcer<'a> {
+    pub(super) fn new(control: &'a Control) -> Self {
+        Self {
+            control,
+            name: if control.rules.reader.is_loop { "the delivery stream" } else { "the consumer" },
+            seen: (Status::Running, true, false),
+            throttle: Trouble::new(),
+            stall: Trouble::new(),
+            #[cfg(feature = "metrics")]
+            counted: [None; 2],
+            long_call: None,
+            long_calls: WarningLimit::default(),
+        }
+    }
+
+    /// Announces what has changed. The progress takes time to find, so it counts only after a change, or if a check `is_due`.
+    pub(super) fn announce(&mut self, status: Status, is_due: bool, now: Instant) {
+        let is_blocked = SourceState::of(&*self.control.source).blockage.is_some();
+        let seen = (status, self.control.circuit_opens_until().is_none(), is_blocked);
+        let has_changed = replace(&mut self.seen, seen) != seen;
+        self.announce_throttle(status, now);
+        if has_changed || is_due || self.stall.deadline().is_some_and(|deadline| deadline <= now) {
+            let progress = self.control.progress_at(now);
+            self.announce_stall(&progress, now);
+            #[cfg(feature = "metrics")]
+            self.set_gauges(status, &progress);
+        }
+        // A program with a time limit has said how long a call may take.
+        if is_due && self.control.rules.call_timeout.is_none() {
+            self.announce_long_calls(now);
+        }
+    }
+
+    /// Returns the time at which [`announce`](Self::announce) must be called, even if nothing changes.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        earliest(self.throttle.deadline(), self.stall.deadline())
+    }
+
+    fn announce_throttle(&mut self, status: Status, now: Instant) {
+        let (queue, name, reason) = (&*self.control.queue, self.name, StallReason::SuspectMessage);
+        let next = matches!(status, Status::Throttled(_))
+            .then(|| self.control.read(|state| state.suspect_queue.clone()));
+        if let Some((_, lasted)) = self.throttle.end_unless(next.as_ref(), now)
+            && status == Status::Running
+        {
+            tracing::info!(
+                queue,
+                reason = reason.name(),
+                ?lasted,
+                "{} is no longer throttled, and has stopped isolating suspect messages; a crash from now on may \
+                 be caused by any message (see `docs/reference/poison_messages.md`)",
+                Escaped(name)
+            );
+        }
+        let Some(other_queue) = next.filter(|next| self.throttle.raise(next, now, now)) else { return };
+        let explanation = match &other_queue {
+            Some(other) => format!("{}; no action is needed for this queue", explain_suspect_of(other)),
+            // A rate limit or other calls can delay the suspect, and with it the line that names it.
+            None => format!(
+                "{}; throttling ends by itself afterwards; the message's id is logged just before its handler starts",
+                reason.explanation()
+            ),
+        };
+        // Where deploys or postponements count like crashes, a healthy service has suspects, too.
+        let rules = &self.control.rules;
+        let is_fault = rules.fixed_prefetch.is_none() && rules.has_exact_attempts || other_queue.is_some();
+        self.log(
+            is_fault,
+            reason,
+            &format!("{name} is throttled: {explanation} (see `docs/reference/poison_messages.md`)"),
+        );
+    }
+
+    fn announce_stall(&mut self, progress: &Progress, now: Instant) {
+        let (status, is_circuit_closed, _) = self.seen;
+        let is_pause = |stall: &Stall| {
+            matches!(status, Status::Paused(_))
+                || stall.reason == StallReason::CircuitOpen && !is_circuit_closed
+        };
+        let stall = if let Progress::Stalled(stall) = progress { Some(stall) } else { None };
+        let next = stall.map(|stall| (stall.reason, is_pause(stall)));
+        if let Some(((reason, was_pause), lasted)) = self.stall.end_unless(next.as_ref(), now)
+            && stall.is_none()
+        {
+            let (queue, word) = (&*self.control.queue, if was_pause { "paused" } else { "stalled" });
+            tracing::info!(
+                queue,
+                reason = reason.name(),
+                ?lasted,
+                "{} is no longer {}",
+                Escaped(self.name),
+                Escaped(word)
+            );
+        }
+        let Some((stall, kind @ (reason, is_pause))) = stall.zip(next) else { return };
+        // A loop has no `timeout`, so any time that it takes for a delivery may be healthy.
+        if self.control.rules.reader.is_loop && self.control.read(|state| state.scheduler.running()) > 0 {
+            return;
+        }
+        if !self.stall.raise(&kind, now.checked_sub(stall.lasted).unwrap_or(now), now) {
+            return;
+        }
+        let (name, detail) = (self.name, &stall.detail);
+        let text = match reason {
+            _ if !is_pause => {
+                format!("{name} is stalled and has made {stall} (see `docs/reference/outages.md`)")
+            }
+            StallReason::CircuitOpen => format!(
+                "{name} is paused: {detail}; it will resume by itself when a trial call succeeds (see \
+                 `docs/reference/outages.md`)"
+            ),
+            StallReason::NotReady => {
+                format!("{name} is paused: {detail}; it will resume by itself when the service is ready")
+            }
+            _ => format!("{name} is paused: {detail}"),
+        };
+        // The program has asked for a pause or a rate limit.
+        self.log(!matches!(reason, StallReason::Paused | StallReason::RateLimit), reason, &text);
+    }
+
+    fn log(&self, is_fault: bool, reason: StallReason, text: &str) {
+        let (queue, reason) = (&*self.control.queue, reason.name());
+        if is_fault {
+            tracing::warn!(queue, reason, "{}", Escaped(text));
+        } else {
+            tracing::info!(queue, reason, "{}", Escaped(text));
+        }
+    }
+
+    /// Logs each call once that has run for long.
+    fn announce_long_calls(&mut self, now: Instant) {
+        let queue = &*self.control.queue;
+        let logged = self.long_call;
+        let calls = self.control.calls();
+        let unlimited = calls.iter().filter(|call| call.timeout.is_none());
+        for call in unlimited.filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
+            limited_warn!(
+                self.long_calls, now, target: module_path!(), queue,
+                "{}; to cancel handler calls that hang, set a `timeout`", Escaped(call.describe(now))
+            );
+            self.long_call = Some(call.since);
+        }
+    }
+
+    /// A stream has no gauges. The alerts would take one at 0 for proof that its loop does not hang.
+    #[cfg(feature = "metrics")]
+    fn set_gauges(&mut self, status: Status, progress: &Progress) {
+        let Control { queue, rules, .. } = self.control;
+        if rules.reader.is_loop {
+            return;
+        }
+        // Until its first long job has ended, only this tells the alerts that a consumer exists, and is not stalled.
+        if *progress == Progress::Working {
+            register(Gauge::Stalled, queue, StallReason::WorkersBusy.name());
+        }
+        let stall = if let Progress::Stalled(stall) = progress { Some(stall.reason) } else { None };
+        let gauges = [(Gauge::HoldingBack, status.reason_to_hold_back()), (Gauge::Stalled, stall)];
+        for ((gauge, next), counted) in gauges.into_iter().zip(&mut self.counted) {
+            if next != *counted {
+                replace(counted, next).iter().for_each(|reason| count(gauge, queue, reason.name(), false));
+                next.iter().for_each(|reason| count(gauge, queue, reason.name(), true));
+            }
+        }
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl Drop for Announcer<'_> {
+    fn drop(&mut self) {
+        self.set_gauges(Status::Stopped, &Progress::Stopped);
+    }
+}
+
+
+

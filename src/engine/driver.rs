@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::checks::{Check, Findings};
-use super::facts::SourceFacts;
-use super::retry_store::WaitingRetry;
+use super::facts::{SourceFacts, WaitingRetry};
 use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};
+
+
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);

@@ -3,10 +3,11 @@
 use std::mem::replace;
 
 use super::driver::Driver;
-use super::key_watch::MOST_KEYLESS;
+use super::state::MOST_KEYLESS;
 use super::shared::{LOG, Locked, Shared};
 use crate::message::Message;
 use crate::source::{Nack, Prefetch, Receipt};
+
 
 impl<D: Driver> Shared<D> {
     /// Follows what a fetch has shown about the keys.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::clock::after;
 
+
 /// The largest number of messages to buffer.
 pub(super) const MAX_AHEAD: usize = 1_000;
 
@@ -136,6 +137,30 @@ impl Pace {
     }
 }
 
+
+// JOINED: Limits the prefetch on brokers that count deliveries, where each message that waits too long loses an attempt.
+// JOINED:
+// JOINED: The pace alone cannot show slow jobs: ten of them start within a moment, and end within a moment. So only deliveries
+// JOINED: that have ended quickly allow a reserve.
+
+/// The number of messages in flight from which a program that has settled none is taken to collect a batch.
+const COLLECTING: usize = 256;
+
+/// The number of messages that may be buffered. `None` before the first settlement.
+#[derive(Default)]
+pub(super) struct Allowance(Option<usize>);
+
+impl Allowance {
+    pub(super) fn note_settlement(&mut self, was_quick: bool) {
+        let before = self.0.unwrap_or(0);
+        self.0 = Some(if was_quick { (before + GROWTH).min(MAX_AHEAD) } else { before / 2 });
+    }
+
+    pub(super) fn get(&self, in_flight: usize) -> usize {
+        self.0.unwrap_or(in_flight.saturating_sub(COLLECTING))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -219,3 +244,5 @@ mod tests {
         }
     }
 }
+
+

@@ -14,10 +14,12 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::retry_store::WaitingRetry;
+use super::facts::WaitingRetry;
 use crate::clock::after;
 use crate::error::Error;
 use crate::message::Message;
+
+
 
 /// The time for which a retry is kept after it was due, and a marker after its last use.
 pub(crate) const RETRY_MARKER_EXPIRY: Duration = Duration::from_hours(14 * 24);

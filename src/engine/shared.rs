@@ -7,6 +7,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -16,13 +17,12 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::allowance::Allowance;
+use super::pace::Allowance;
 use super::buffer::Claim;
 use super::driver::Driver;
-use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
-use super::retry_store::RetryStore;
+use super::facts::RetryStore;
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -30,6 +30,8 @@ use crate::error::warnings::WarningLimit;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
+
+
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -304,3 +306,42 @@ impl<D: Driver> Shared<D> {
         Error::new(kind, operation).with_context("queue", self.driver.queue_name())
     }
 }
+
+// JOINED: The length of the leases of a source, which an operator can change while the source is open.
+
+/// The current length. Reading it takes no lock, because each delivery and each settlement needs it.
+pub(super) struct LeaseLength {
+    /// `None` if the broker has no leases, which never changes.
+    nanoseconds: Option<AtomicU64>,
+}
+
+fn nanoseconds(length: Duration) -> u64 {
+    length.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
+impl LeaseLength {
+    pub(super) fn new(length: Option<Duration>) -> Self {
+        Self { nanoseconds: length.map(nanoseconds).map(AtomicU64::new) }
+    }
+
+    pub(super) fn get(&self) -> Option<Duration> {
+        Some(match self.nanoseconds.as_ref()?.load(Ordering::Relaxed) {
+            u64::MAX => Duration::MAX,
+            nanoseconds => Duration::from_nanos(nanoseconds),
+        })
+    }
+
+    /// Returns true if [`set`](Self::set) would change the length.
+    pub(super) fn differs_from(&self, length: Duration) -> bool {
+        self.nanoseconds.as_ref().is_some_and(|known| known.load(Ordering::Relaxed) != nanoseconds(length))
+    }
+
+    pub(super) fn set(&self, length: Duration) {
+        if let Some(known) = &self.nanoseconds {
+            known.store(nanoseconds(length), Ordering::Relaxed);
+        }
+    }
+}
+
+
+

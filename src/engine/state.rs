@@ -2,23 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-use super::allowance::Allowance;
+use super::pace::{Allowance, Pace};
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
 use super::checks::CheckSchedule;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
-use super::key_watch::KeyWatch;
-use super::pace::Pace;
 use super::parallel::Parallel;
 use super::recovery::Recovery;
 use super::reply::Reply;
 use super::retry_marker::RetryMarker;
 use super::surplus::{Custody, FEW, SortedQueue, Surplus};
 use crate::error::Error;
-use crate::message::RecentMessages;
+use crate::message::{RecentMessages, Message};
 use crate::source::Prefetch;
+
 
 /// The facts about a started action that the driver does not need.
 pub(super) struct Pending {
@@ -310,3 +309,36 @@ impl<T> State<T> {
         Some((plan, self.budget.for_driver(window)))
     }
 }
+
+// JOINED: Remembers what the last fetch has shown about the keys.
+
+/// The number of first messages without a key after which their publisher has probably forgotten it.
+pub(super) const MOST_KEYLESS: u32 = 10;
+
+#[derive(Default)]
+pub(super) struct KeyWatch {
+    /// True after the warning about a retry that has lost its place.
+    pub(super) has_lost_place: bool,
+    pub(super) was_keyed: bool,
+    /// True while a consumer with `ordered_by_key` can leave the order to the broker.
+    pub(super) is_left_to_broker: bool,
+    /// True while the broker has only messages that wait for their keys.
+    pub(super) are_blocking: bool,
+    /// The number of messages without a key. It jumps to [`MOST_KEYLESS`] at the first one with a key.
+    keyless: u32,
+}
+
+impl KeyWatch {
+    /// Counts a message of an ordered queue. Returns true once, if none of the first ones has a key.
+    pub(super) fn lacks_keys(&mut self, message: &Message) -> bool {
+        if self.keyless == MOST_KEYLESS || message.attempt() > 1 || message.unsettled_deliveries() > 0 {
+            return false;
+        }
+        let has_key = message.has_key_or_needs_none();
+        self.keyless = if has_key { MOST_KEYLESS } else { self.keyless + 1 };
+        !has_key && self.keyless == MOST_KEYLESS
+    }
+}
+
+
+

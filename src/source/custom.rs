@@ -2,27 +2,34 @@
 //!
 //! It adds what only an engine does by itself, and reports the mistakes that the compiler cannot see.
 
-mod attempts;
-mod completion;
-mod failures;
 mod receives;
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH, Instant};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::collections::HashMap;
+use std::hash::BuildHasher;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
+use rustc_hash::FxBuildHasher;
 
-use self::attempts::AttemptCheck;
-use self::completion::Settlements;
-use self::failures::Failures;
 use self::receives::Receives;
 use super::{Delivery, DropGuard, Health, MessageSource, Nack, Prefetch, Receipt, engine_state, innermost};
-use crate::clock::{Clock, within};
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::clock::{Clock, within, tracked, after};
+use crate::error::{Error, ErrorKind, Escaped, Result, Chain, catch_async};
 use crate::message::Message;
+use crate::error::warnings::{WarningLimit, limited_warn};
+use crate::source::{MessageSource, Health, Nack, Receipt};
+use crate::clock::backoff::Backoff;
+
+
 
 const LOG: &str = "windlass::source";
 
@@ -242,3 +249,269 @@ impl Drop for Custom {
         self.end_receives();
     }
 }
+
+// JOINED: Runs each settlement of a source to its end, even if its future is dropped.
+// JOINED:
+// JOINED: An engine settles in its own tasks, so `Drop` can requeue a message without awaiting the result. Most other sources return
+// JOINED: an `async` block, which does nothing unless it is polled.
+
+/// The time limit for a settlement that nobody awaits.
+const LIMIT: Duration = Duration::from_secs(30);
+
+type Settling = BoxFuture<'static, Vec<Result<()>>>;
+
+/// The settlements of one source that have not ended.
+#[derive(Clone)]
+struct Settlements {
+    queue: Arc<str>,
+    clock: Arc<dyn Clock>,
+    open: TaskTracker,
+    warnings: Arc<WarningLimit>,
+}
+
+impl Settlements {
+    fn new(source: &dyn MessageSource) -> Self {
+        Self {
+            queue: source.queue_name().into(),
+            clock: source.clock(),
+            open: TaskTracker::new(),
+            warnings: Arc::default(),
+        }
+    }
+
+    fn complete(&self, settling: Settling) -> Completing {
+        Completing { settling: Some(self.track(settling).boxed()), owner: self.clone() }
+    }
+
+    fn complete_one(
+        &self,
+        settling: BoxFuture<'static, Result<()>>,
+    ) -> BoxFuture<'static, Result<()>> {
+        self.complete(settling.map(|result| vec![result]).boxed()).map(Result::from_iter).boxed()
+    }
+
+    /// Lets [`until_ended`](Self::until_ended) wait for a future.
+    fn track<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        self.open.track_future(future)
+    }
+
+    async fn until_ended(&self) {
+        self.open.close();
+        self.open.wait().await;
+    }
+
+    /// Awaits a dropped settlement, and logs its errors.
+    async fn finish(self, settling: Settling) {
+        let errors = match catch_async("settle", within(&*self.clock, LIMIT, settling)).await {
+            Ok(Some(results)) => results.into_iter().filter_map(Result::err).collect(),
+            Ok(None) => vec![Error::new(ErrorKind::Timeout, "settle")],
+            Err(panic) => vec![panic],
+        };
+        // A stale message has returned by itself.
+        for error in errors.iter().filter(|error| error.kind() != ErrorKind::Stale) {
+            limited_warn!(
+                self.warnings, self.clock.now(), target: LOG, queue = &*self.queue, error = %Escaped(Chain(error)),
+                "a settlement (ack or nack) failed, so the message may be redelivered and handled again"
+            );
+        }
+    }
+}
+
+/// A settlement that moves to a task if it is dropped before its end.
+struct Completing {
+    /// `None` after its end, or after a panic.
+    settling: Option<Settling>,
+    owner: Settlements,
+}
+
+impl Future for Completing {
+    type Output = Vec<Result<()>>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(mut settling) = self.settling.take() else { return Poll::Pending };
+        let polled = settling.poll_unpin(context);
+        self.settling = polled.is_pending().then_some(settling);
+        polled
+    }
+}
+
+impl Drop for Completing {
+    fn drop(&mut self) {
+        let Some(settling) = self.settling.take() else { return };
+        // Without a runtime, the message stays in flight until the broker takes it back.
+        let Ok(runtime) = Handle::try_current() else { return };
+        let mut finishing = self.owner.clone().finish(settling).boxed();
+        // The first step runs here, because the runtime may be about to end.
+        if (&mut finishing).now_or_never().is_none() {
+            runtime.spawn(tracked(&*self.owner.clock, finishing));
+        }
+    }
+}
+
+
+
+
+// JOINED: Spaces out the calls of a `receive` that keeps failing, and logs its errors.
+
+const PAUSES: Backoff =
+    Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
+
+/// The transient errors of one source since its last message.
+struct Failures {
+    queue: String,
+    clock: Arc<dyn Clock>,
+    last_pause: Mutex<Option<Pause>>,
+    warnings: WarningLimit,
+}
+
+struct Pause {
+    /// Counts from 1. Workers that fail together cause one pause.
+    number: u32,
+    end: Instant,
+    error: Error,
+}
+
+impl Failures {
+    fn new(source: &dyn MessageSource) -> Self {
+        Self {
+            queue: source.queue_name().into(),
+            clock: source.clock(),
+            last_pause: Mutex::default(),
+            warnings: WarningLimit::default(),
+        }
+    }
+
+    /// Receives after the current pause.
+    async fn pace<'a, T>(&self, receive: impl FnOnce() -> BoxFuture<'a, Result<T>>) -> Result<T> {
+        let end = self.lock().as_ref().map(|pause| pause.end).filter(|end| self.clock.now() < *end);
+        if let Some(end) = end {
+            self.clock.sleep_until(end).await;
+        }
+        let received = receive().await;
+        match &received {
+            Err(error) if error.is_transient() => self.begin_pause(error),
+            _ => *self.lock() = None,
+        }
+        received
+    }
+
+    /// Returns `NotReady` during a pause, up to the moment of the next call.
+    fn health(&self) -> Health {
+        match &*self.lock() {
+            Some(Pause { end, error, .. }) if self.clock.now() <= *end => {
+                Health::NotReady { reason: Chain(error).to_string() }
+            }
+            _ => Health::Ready,
+        }
+    }
+
+    fn begin_pause(&self, error: &Error) {
+        let now = self.clock.now();
+        let mut last = self.lock();
+        if last.as_ref().is_some_and(|pause| now < pause.end) {
+            return;
+        }
+        let number = last.as_ref().map_or(1, |pause| pause.number.saturating_add(1));
+        *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)), error: error.clone() });
+        drop(last);
+        if number.is_power_of_two() {
+            limited_warn!(
+                self.warnings, now, target: LOG, queue = self.queue, in_a_row = number, error = %Escaped(Chain(error)),
+                "the source could not receive messages; retrying after a pause"
+            );
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Pause>> {
+        self.last_pause.lock()
+    }
+}
+
+
+
+
+// JOINED: Notices a source whose retries do not raise the attempt. Does no I/O, and takes the time as an argument.
+// JOINED:
+// JOINED: Such a source may also give each delivery a new id, so the body identifies a message here. Different messages can have
+// JOINED: the same body, so one return proves nothing.
+
+/// The number of returns in a row that are enough, if they have the same id, and if only their bodies are equal.
+const RETURNS_WITH_ID: u32 = 2;
+const RETURNS_WITHOUT_ID: u32 = 10;
+
+/// The attempt that shows a real count. Attempt 2 can come from a flag such as `redelivered`.
+const COUNTED_ATTEMPT: u32 = 3;
+
+/// The limit for remembered retries, which other consumers may receive.
+const MAX_RETRIES: usize = 10_000;
+
+#[derive(Default)]
+struct AttemptCheck {
+    is_decided: bool,
+    /// By the number of the receipt.
+    in_flight: HashMap<u64, InFlight>,
+    /// By the hash of the body.
+    retries: HashMap<u64, Retry>,
+}
+
+struct InFlight {
+    message: Message,
+    /// The number of its retries in a row that have not raised the attempt.
+    returns: u32,
+}
+
+struct Retry {
+    id: String,
+    attempt: u32,
+    due: Instant,
+    returns: u32,
+}
+
+impl AttemptCheck {
+    /// Returns true, once, when the fault is evident.
+    fn note_delivery(&mut self, message: &Message, receipt: &Receipt, now: Instant) -> bool {
+        if self.is_decided {
+            return false;
+        }
+        let retry = self.take_retry(message, now).filter(|retry| message.attempt() <= retry.attempt);
+        let returns = retry.as_ref().map_or(0, |retry| retry.returns + 1);
+        let has_same_id = retry.is_some_and(|retry| retry.id == message.id());
+        let is_faulty = returns >= if has_same_id { RETURNS_WITH_ID } else { RETURNS_WITHOUT_ID };
+        if is_faulty || message.attempt() >= COUNTED_ATTEMPT {
+            *self = Self { is_decided: true, ..Self::default() };
+        } else {
+            self.in_flight.insert(receipt.number(), InFlight { message: message.clone(), returns });
+        }
+        is_faulty
+    }
+
+    /// Takes the retry that this delivery may be.
+    fn take_retry(&mut self, message: &Message, now: Instant) -> Option<Retry> {
+        if self.retries.is_empty() {
+            return None;
+        }
+        let body = FxBuildHasher.hash_one(message.body());
+        self.retries.get(&body).filter(|retry| retry.id == message.id() || retry.due <= now)?;
+        self.retries.remove(&body)
+    }
+
+    fn note_nack(&mut self, receipt: &Receipt, nack: &Nack, now: Instant) {
+        let Some(InFlight { message, returns }) = self.in_flight.remove(&receipt.number()) else { return };
+        if matches!(nack, Nack::Retry { .. }) && self.retries.len() < MAX_RETRIES {
+            let retry = Retry {
+                id: message.id().to_owned(),
+                attempt: message.attempt(),
+                due: after(now, nack.delay()),
+                returns,
+            };
+            self.retries.entry(FxBuildHasher.hash_one(message.body())).or_insert(retry);
+        }
+    }
+
+    fn note_end(&mut self, receipt: &Receipt) {
+        self.in_flight.remove(&receipt.number());
+    }
+}
+
+
+

@@ -9,11 +9,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::retention::within_retention;
-use super::{Cause, Nack, SourceState};
+use super::{Cause, Nack, SourceState, Receipt};
 use crate::clock::Clock;
 use crate::clock::backoff::Backoff;
 use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::message::{Message, RecentMessages};
+
+
 
 const LOG: &str = "windlass::deliveries";
 
@@ -79,3 +81,36 @@ fn returns(message: &Message, source: &SourceState) -> Option<u32> {
     // A message that joins the end of the queue is out of the way after any delay.
     Some(if broker.retries_overtake { returns } else { returns.min(1) })
 }
+
+// JOINED: A token that reports a delivery which is dropped on its way through a wrapper.
+
+type Action = Box<dyn FnOnce() + Send>;
+
+/// Runs an action when its receipt is dropped, unless it was disarmed.
+pub(crate) struct DropGuard(Mutex<Option<Action>>);
+
+impl DropGuard {
+    pub(crate) fn new(action: impl FnOnce() + Send + 'static) -> Self {
+        Self(Mutex::new(Some(Box::new(action))))
+    }
+
+    /// Returns false if the receipt has no guard.
+    pub(crate) fn disarm(receipt: &Receipt) -> bool {
+        receipt.find_token().map(Self::take_action).is_some()
+    }
+
+    fn take_action(&self) -> Option<Action> {
+        self.0.lock().take()
+    }
+}
+
+impl Drop for DropGuard {
+    fn drop(&mut self) {
+        if let Some(action) = self.take_action() {
+            action();
+        }
+    }
+}
+
+
+

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use super::route_lines::RouteLines;
 use crate::consumer::in_flight::{InFlight, Place, RouteTurn};
 use crate::consumer::stall::{FailingKey, Streak};
 use crate::handler::Concurrency;
 use crate::message::Message;
 use crate::source::crashes::Suspicion;
 use crate::source::{Cause, Nack};
+
+
 
 type Queue = VecDeque<Box<InFlight>>;
 
@@ -28,8 +29,8 @@ pub(super) struct Backlog {
     ready_small: Queue,
     /// Messages that wait for a retry in place or are set aside, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
-    lines: FxHashMap<u64, Line>,
-    routes: RouteLines,
+    lines: FxHashMap<u64, KeyQueue>,
+    routes: RouteQueues,
     /// Messages with a key that cannot join a line yet, because of one with [any key](Place::ANY_KEY).
     behind_any_key: Queue,
     /// The failing keys whose retry has returned to the queue, until it has its turn again or the next release begins.
@@ -43,7 +44,7 @@ pub(super) struct Backlog {
 }
 
 #[derive(Default)]
-struct Line {
+struct KeyQueue {
     taken_turns: usize,
     waiting: Queue,
     /// Set from the first retry or postponement in place until a turn of the key ends.
@@ -52,7 +53,7 @@ struct Line {
     last_delay: Option<(Instant, u64)>,
 }
 
-impl Line {
+impl KeyQueue {
     /// Returns the number of messages that a retry now holds up for the first time.
     fn set_failing(&mut self, failing: Option<Box<FailingKey>>) -> usize {
         let begins = replace(&mut self.failing, failing).is_none() && self.failing.is_some();
@@ -67,7 +68,7 @@ impl Backlog {
 
     /// Sets the concurrency limit of each route. Call this before the first message arrives.
     pub(super) fn limit_routes(&mut self, limits: &[Option<Concurrency>]) {
-        self.routes = RouteLines::new(limits);
+        self.routes = RouteQueues::new(limits);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -367,3 +368,92 @@ fn failed_elsewhere(InFlight { key_text, message, place, .. }: &InFlight) -> Opt
     let streak = Streak::new(place.arrived_at);
     (message.attempt() > 1).then(|| Box::new(FailingKey::new(key_text.as_deref(), message, &cause, streak)))
 }
+
+// JOINED: Keeps the messages of a route that has reached its concurrency limit, so that they occupy no worker.
+
+/// The line of each route that has a limit.
+///
+/// A message takes a turn of its route while it is ready or in a call. Messages wait in a line only while all turns are taken.
+#[derive(Default)]
+pub(super) struct RouteQueues {
+    /// By the number of the route.
+    lines: Vec<Option<RouteQueue>>,
+    waiting: usize,
+}
+
+struct RouteQueue {
+    limit: Concurrency,
+    taken_turns: usize,
+    waiting: VecDeque<Box<InFlight>>,
+}
+
+impl RouteQueues {
+    pub(super) fn new(limits: &[Option<Concurrency>]) -> Self {
+        let line = |limit| RouteQueue { limit, taken_turns: 0, waiting: VecDeque::new() };
+        Self { lines: limits.iter().map(|limit| limit.map(line)).collect(), waiting: 0 }
+    }
+
+    /// Returns the number of messages in all lines.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    /// Returns the message that may start, if any. That can also be one for which the line has no room, so that the route's
+    /// policy refuses it.
+    #[inline]
+    pub(super) fn join(&mut self, mut in_flight: Box<InFlight>) -> Option<Box<InFlight>> {
+        let Some(Some(line)) = self.lines.get_mut(in_flight.place.route) else { return Some(in_flight) };
+        if line.taken_turns < line.limit.max {
+            line.taken_turns += 1;
+            in_flight.place.route_turn = RouteTurn::Taken;
+            return Some(in_flight);
+        }
+        in_flight.place.route_turn = RouteTurn::None;
+        line.waiting.push_back(in_flight);
+        if line.waiting.len() <= line.limit.max_waiting {
+            self.waiting += 1;
+            return None;
+        }
+        let mut refused =
+            if line.limit.drops_oldest { line.waiting.pop_front() } else { line.waiting.pop_back() }?;
+        refused.place.route_turn = RouteTurn::Refused;
+        Some(refused)
+    }
+
+    /// Ends the turn of a message. Returns the one that gets it.
+    #[inline]
+    pub(super) fn pass_turn(&mut self, place: &Place) -> Option<Box<InFlight>> {
+        if place.route_turn != RouteTurn::Taken {
+            return None;
+        }
+        let line = self.lines.get_mut(place.route)?.as_mut()?;
+        line.taken_turns -= 1;
+        let next = line.waiting.pop_front()?;
+        self.waiting -= 1;
+        self.join(next)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Box<InFlight>> {
+        self.lines.iter().flatten().flat_map(|line| &line.waiting)
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Box<InFlight>> {
+        self.lines.iter_mut().flatten().flat_map(|line| &mut line.waiting)
+    }
+
+    /// Removes all messages, except each that `stays`.
+    pub(super) fn drain(&mut self, stays: impl Fn(&Place) -> bool) -> Vec<Box<InFlight>> {
+        let mut taken = Vec::new();
+        for line in self.lines.iter_mut().flatten() {
+            let (staying, going): (VecDeque<_>, VecDeque<_>) =
+                line.waiting.drain(..).partition(|in_flight| stays(&in_flight.place));
+            line.waiting = staying;
+            taken.extend(going);
+        }
+        self.waiting -= taken.len();
+        taken
+    }
+}
+
+
+

@@ -3,7 +3,8 @@
 //! A crash ends them all. Without this, a poison message in one queue would dead-letter the slow jobs of another.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,8 +12,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{self, Handle};
 use tokio::sync::Notify;
 
-use super::suspicion::{CLEARING_LIMIT, Suspicion};
+use super::{CLEARING_LIMIT, Suspicion};
 use crate::clock::{Clock, within};
+
+
 
 #[derive(Default)]
 struct Group {
