@@ -12,8 +12,8 @@
 #![expect(clippy::vec_box, reason = "a message moves between collections many times, mostly under the lock")]
 
 mod call;
-mod callee;
-mod clocked;
+mod erased_handler;
+mod controlled_clock;
 mod consumers;
 mod control;
 #[doc(hidden)] // shown as `windlass::deliveries`
@@ -21,7 +21,7 @@ pub mod deliveries;
 mod event;
 #[cfg(feature = "metrics")]
 pub(crate) mod exporters;
-pub(crate) mod feed;
+pub(crate) mod stream;
 mod handle;
 mod idle;
 mod in_flight;
@@ -38,16 +38,16 @@ pub(crate) mod probe;
 mod progress;
 mod release;
 mod report;
-mod reserver;
+mod shared_limits;
 mod retry_limits;
 mod running;
 mod scheduler;
-mod settings;
+mod builder;
 mod settle;
 mod signal;
 mod stall;
 mod status;
-mod successes;
+mod late_successes;
 mod supervisor;
 mod verdict;
 mod watcher;
@@ -63,8 +63,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 
+
 pub use crate::handler::retry_policy::RetryPolicy;
-pub use settings::BatchConsumer;
+pub use builder::BatchConsumer;
 pub use consumers::Consumers;
 pub use event::ConsumerEvent;
 pub use handle::ConsumerHandle;
@@ -79,11 +80,11 @@ pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
 
 pub use crate::handler::Outcome;
 
-use self::callee::{Callee, OneByOne};
+use self::erased_handler::{Callee, OneByOne};
 use self::keys::KeyOf;
 use self::on_result::erase;
 use self::scheduler::RateLimit;
-use self::settings::{setters, Settings};
+use self::builder::{setters, Settings};
 use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
 use crate::codec::queue::Queue;

@@ -26,8 +26,8 @@ mod facts;
 mod fetch;
 mod keys;
 pub(crate) mod log;
-mod pace;
-mod parallel;
+mod read_ahead;
+mod parallel_fetches;
 mod receive;
 mod recovery;
 mod release;
@@ -37,7 +37,7 @@ mod retry_marker;
 mod settle;
 mod shared;
 mod state;
-mod surplus;
+mod priority_probe;
 mod sweep;
 
 use std::fmt;
@@ -46,6 +46,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+
 
 
 #[cfg(any(
@@ -66,7 +67,7 @@ pub use facts::SourceFacts;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
 pub use facts::{RetryStore, WaitingRetry};
-pub use surplus::SortedQueue;
+pub use priority_probe::SortedQueue;
 
 pub use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Change, CheckText, Emptying, Estimates, FindCaveats, Grant, Hold,

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::{Empty, display};
 
-use super::callee::{Callee, Results};
+use super::erased_handler::{Callee, Results};
 use super::control::Control;
 use super::in_flight::{Batch, InFlight};
 use super::lifecycle;
@@ -24,6 +24,8 @@ use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin,
 use crate::message::Message;
 use crate::source::{Cause, Nack, Settlement};
 use crate::message::trace::{Spans, set_sender};
+
+
 
 
 

@@ -22,7 +22,7 @@ use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Rules, Scheduler};
 use super::stall::{Situation, StallDetector};
 use super::status::{ShutdownReport, Stats, Status};
-use super::successes::Successes;
+use super::late_successes::Successes;
 use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
 use crate::error::warnings::WarningLimit;
@@ -32,6 +32,8 @@ use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Rec
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
+
+
 
 
 

@@ -23,10 +23,12 @@ use crate::error::{Result, BoxError};
 use crate::handler::{Decoder, Done, HandlerError};
 use crate::source::{MessageSource, Nack, Settlement, ReceiveGuard, adapt_for_stream};
 use crate::consumer::RetryPolicy;
-use crate::consumer::feed::{Feed, Started, Buffer};
+use super::stream::{Feed, Started, Buffer};
 use crate::message::Message;
 use crate::codec::queue::is_dead_letter_queue;
 use crate::handler::unknown_kinds::Sighting;
+
+
 
 
 

@@ -8,13 +8,15 @@ use std::time::Duration;
 use futures::future::select;
 use tokio::task;
 
-use super::clocked;
+use super::controlled_clock;
 use super::control::{Control, LOG};
 use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Health;
+
+
 
 
 
@@ -75,7 +77,7 @@ impl ConsumerHandle {
     pub async fn wait(&self) -> ShutdownReport {
         select(
             pin!(self.0.0.until(|view| view.status == Status::Stopped)),
-            clocked::watch_shutdown(&self.0.0),
+            controlled_clock::watch_shutdown(&self.0.0),
         )
         .await;
         self.0.0.read(|state| state.report.clone()).unwrap_or_default()

@@ -8,7 +8,7 @@ use futures::future::{Either, select};
 use futures::poll;
 use tokio::sync::futures::Notified;
 
-use super::callee::each;
+use super::erased_handler::each;
 use super::control::{Control, State};
 use super::in_flight::{InFlight, Place};
 use super::keys::{KeyOf, follow_queue};
@@ -19,6 +19,8 @@ use super::status::{PauseReason, Status};
 use crate::clock::within;
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::source::Delivery;
+
+
 
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 

@@ -16,12 +16,14 @@ use super::progress::StallReason;
 use super::settle::Settler;
 use super::status::{ShutdownReport, Status, Stats};
 use super::worker::Workers;
-use super::{idle, losses, neighbours, release, report, reserver, watcher};
+use super::{idle, losses, neighbours, release, report, shared_limits, watcher};
 use crate::broker::SharedLimit;
 use crate::clock::{tracked, after, within};
 use crate::error::warnings::limited_error;
 use crate::error::{Error, ErrorKind, Escaped, catch_async, Chain, Result};
 use super::scheduler::Order;
+
+
 
 
 
@@ -50,7 +52,7 @@ pub(super) fn run(
             reserving: JoinSet::new(),
         };
         if !shared_limits.is_empty() {
-            tasks.reserving.spawn(tracked(clock, reserver::run(Arc::clone(control), shared_limits)));
+            tasks.reserving.spawn(tracked(clock, shared_limits::run(Arc::clone(control), shared_limits)));
         }
         let workers =
             Arc::new(Workers { caller, key_of, settler: Settler { control: Arc::clone(control), settling } });

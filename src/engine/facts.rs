@@ -2,9 +2,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::surplus::SortedQueue;
+use super::priority_probe::SortedQueue;
 use crate::error::Error;
 use crate::source::{Capabilities, KeyFacts, Reader, RetryLimits};
+
 
 
 /// The facts about a queue and its broker, as [`Driver::facts`](super::Driver::facts) returns them.

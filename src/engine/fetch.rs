@@ -13,11 +13,13 @@ use super::facts::SourceFacts;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
-use super::surplus::{CHECK_INTERVAL, FEW};
+use super::priority_probe::{CHECK_INTERVAL, FEW};
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{DeadLetter, Prefetch, Receipt};
+
+
 
 /// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
 const FALLBACK_POLL: Duration = Duration::from_secs(1);
@@ -33,7 +35,7 @@ impl<D: Driver> Shared<D> {
         self.start_extra_fetches(state);
     }
 
-    /// Plans again if the buffer lasts for longer than expected, because it may be a [surplus](super::surplus).
+    /// Plans again if the buffer lasts for longer than expected, because it may be a [surplus](super::priority_probe).
     pub(super) fn check_for_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if state.buffer.ready() > FEW && after(state.pace.measured_at(), CHECK_INTERVAL) <= self.clock.now() {
             self.start_fetching(state);

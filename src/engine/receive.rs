@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 
 use super::buffer::Claim;
 use super::driver::Driver;
-use super::pace::MAX_AHEAD;
+use super::read_ahead::MAX_AHEAD;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
@@ -16,6 +16,8 @@ use crate::error::warnings::limited_warn;
 use crate::error::{ErrorKind, Result};
 use crate::source::{Delivery, Issuer, Prefetch, DropGuard, Nack, Receipt};
 use crate::message::Message;
+
+
 
 
 

@@ -17,10 +17,10 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::pace::Allowance;
+use super::read_ahead::Allowance;
 use super::buffer::Claim;
 use super::driver::Driver;
-use super::parallel::Parallel;
+use super::parallel_fetches::Parallel;
 use super::recovery::{Call, is_unreachable};
 use super::facts::RetryStore;
 use super::state::State;
@@ -30,6 +30,8 @@ use crate::error::warnings::WarningLimit;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
+
+
 
 
 

@@ -2,21 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-use super::pace::{Allowance, Pace};
+use super::read_ahead::{Allowance, Pace};
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
 use super::checks::CheckSchedule;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
-use super::parallel::Parallel;
+use super::parallel_fetches::Parallel;
 use super::recovery::Recovery;
 use super::reply::Reply;
 use super::retry_marker::RetryMarker;
-use super::surplus::{Custody, FEW, SortedQueue, Surplus};
+use super::priority_probe::{Custody, FEW, SortedQueue, Surplus};
 use crate::error::Error;
 use crate::message::{RecentMessages, Message};
 use crate::source::Prefetch;
+
 
 
 /// The facts about a started action that the driver does not need.
@@ -238,7 +239,7 @@ impl<T> State<T> {
         Some((max, self.budget.fetch_bytes(self.buffer.bytes(), max)))
     }
 
-    /// Returns true if the source must [hold a surplus](super::surplus), with the `pushed` messages of the driver.
+    /// Returns true if the source must [hold a surplus](super::priority_probe), with the `pushed` messages of the driver.
     ///
     /// It begins just below the size at which a driver would requeue those. It lasts while a review's requeues are open,
     /// because a window that counts them would get the messages back at once.

@@ -9,12 +9,13 @@ use super::driver::{Action, Driver, CALL_LIMIT};
 use super::reply::Reply;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
-use super::surplus::Custody;
+use super::priority_probe::Custody;
 use crate::clock::{after, within};
 use super::checks::{Check, Findings};
 use super::recovery::{Call, is_unreachable};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::{Blockage, SourceState};
+
 
 
 /// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short

@@ -19,7 +19,7 @@ use crate::consumer::control::{Control, Reach, State};
 use crate::consumer::in_flight::{InFlight, Notes};
 use crate::consumer::keys::KeyOf;
 use crate::consumer::scheduler::{Mode, Step, Scheduler};
-use crate::consumer::settings::Settings;
+use super::builder::Settings;
 use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
 use crate::message::Message;
 use crate::source::{Background, Drops, MessageSource, Nack, Reader, Settlement, SourceState, expiry, innermost, key_facts, last_step, settle, tell_engine, Health, REQUEUE_PAUSES, FREE_RETRIES};
@@ -34,6 +34,8 @@ use crate::consumer::status::Status;
 use crate::consumer::verdict::Verdict;
 use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{HandlerError, Outcome};
+
+
 
 
 

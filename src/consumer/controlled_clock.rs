@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 
-use super::callee::{Callee, Failures, Results};
+use super::erased_handler::{Callee, Failures, Results};
 use super::control::Control;
 use super::in_flight::Batch;
 use super::running::RunningCall;
@@ -14,6 +14,8 @@ use super::status::Status;
 use crate::clock::ControlledClock;
 use crate::handler::{Context, HandlerError};
 use crate::message::Message;
+
+
 
 /// Wraps the handler, if the consumer has a controlled clock.
 pub(super) fn attach(control: &Arc<Control>, handler: Box<dyn Callee>) -> Box<dyn Callee> {

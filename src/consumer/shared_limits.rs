@@ -48,6 +48,7 @@ async fn hand_back(control: &Control, limits: &[SharedLimit]) {
         let Some(request) = request else { continue };
         if let Err(error) = limit.reserve(request, &*control.clock).await {
             tracing::info!(
+                target: LOG,
                 queue = &*control.queue, error = %Escaped(Chain(&error)),
                 "could not return unused permits to the shared limit, so they count as calls"
             );
@@ -75,7 +76,7 @@ async fn pause_after(control: &Control, error: &Error, failures: u32) {
     let cause = Chain(error).to_string();
     if failures == 1 {
         limited_warn!(
-            control.warnings.shared_limit_errors, control.clock.now(), target: module_path!(), queue = &*control.queue,
+            control.warnings.shared_limit_errors, control.clock.now(), target: LOG, queue = &*control.queue,
             error = %Escaped(&cause),
             "the store that holds the shared rate limit is failing, so no handler call can start until the \
              store recovers; retrying"

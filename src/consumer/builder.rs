@@ -16,7 +16,7 @@ use std::marker::PhantomData;
 use tokio::sync::watch;
 
 use super::call::Caller;
-use super::callee::{Callee, Together};
+use super::erased_handler::{Callee, Together};
 use super::control::{Control, LOG, Program};
 use super::event::ConsumerEvent;
 use super::handle::{ConsumerHandle, check_concurrency, check_rate_limit, invalid};
@@ -24,7 +24,7 @@ use super::keys::KeyOf;
 use super::on_result::{OnResult, erase};
 use super::retry_limits::check_retries;
 use super::scheduler::{Order, RateLimit, Rules};
-use super::{clocked, supervisor};
+use super::{controlled_clock, supervisor};
 use crate::broker::{SharedLimit, Broker};
 use crate::clock::tracked;
 use crate::codec::queue::{is_dead_letter_queue, Queue};
@@ -38,6 +38,8 @@ use crate::codec::Codec;
 use crate::message::Message;
 #[cfg(feature = "crash-test")]
 use super::probe::{self, Probed, ProbedConsumer};
+
+
 
 
 pub(super) use setters;
@@ -170,7 +172,7 @@ impl Settings {
         policies.iter().for_each(|policy| check_retries(&*control.source, policy));
         #[cfg(feature = "crash-test")]
         let (handler, key_of) = attach_probe(&control, handler, key_of, control.rules.per_key == 1);
-        let handler = clocked::attach(&control, handler);
+        let handler = controlled_clock::attach(&control, handler);
         let caller = Caller { control: Arc::clone(&control), handler, circuit_breaker, on_result };
         let supervisor = supervisor::run(caller, key_of, shared_limits, schedules, drain_timeout);
         tokio::spawn(tracked(&*control.clock, supervisor));
