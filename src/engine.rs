@@ -26,8 +26,9 @@ mod facts;
 mod fetch;
 mod keys;
 pub(crate) mod log;
-mod read_ahead;
 mod parallel_fetches;
+mod priority_probe;
+mod read_ahead;
 mod receive;
 mod recovery;
 mod release;
@@ -37,7 +38,6 @@ mod retry_marker;
 mod settle;
 mod shared;
 mod state;
-mod priority_probe;
 mod sweep;
 
 use std::fmt;
@@ -46,8 +46,6 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-
-
 
 #[cfg(any(
     feature = "bullmq",
@@ -63,11 +61,10 @@ use tokio::sync::watch;
 pub use crate::source::json;
 pub use checks::{Check, Findings};
 pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
-pub use facts::SourceFacts;
+pub use facts::{RetryStore, SourceFacts, WaitingRetry};
+pub use priority_probe::SortedQueue;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
-pub use facts::{RetryStore, WaitingRetry};
-pub use priority_probe::SortedQueue;
 
 pub use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Change, CheckText, Emptying, Estimates, FindCaveats, Grant, Hold,
@@ -84,7 +81,9 @@ use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
-use crate::source::{Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Reader, Receipt, Settlement, SourceState};
+use crate::source::{
+    Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Reader, Receipt, Settlement, SourceState,
+};
 
 /// A [`MessageSource`] on top of a [`Driver`].
 ///
@@ -224,6 +223,6 @@ impl<D: Driver> fmt::Debug for Engine<D> {
 
 impl<D: Driver> Drop for Engine<D> {
     fn drop(&mut self) {
-        release::close(&self.0);
+        release::close_dropped(&self.0);
     }
 }

@@ -40,30 +40,26 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all, ready};
 use tokio::sync::watch;
 
-
 pub use dead_letter::DeadLetter;
-pub use options::{Body, SourceOptions};
+pub use options::{Body, Risk, SourceOptions};
 pub use prefetch::Prefetch;
 pub(crate) use prefetch::{PartitionLimits, Reader};
 pub use receipt::Receipt;
-pub use options::Risk;
 pub use settlement::{Cause, Nack, Settlement};
 
 pub(crate) use background::{Background, BackgroundKeeper};
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
 pub(crate) use dead_letter::{Destination, log_dead_letter};
-pub(crate) use drops::DropGuard;
-pub(crate) use drops::Drops;
+pub(crate) use drops::{DropGuard, Drops};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub use keys::KeyFacts;
 pub(crate) use keys::LastKeyFacts;
 pub(crate) use receipt::Issuer;
 pub(crate) use retention::within_retention;
-pub(crate) use state::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 pub(crate) use state::{
-    Blockage, ReadStats, SourceState, describe, engine_state, innermost, key_facts, tell_engine,
+    Blockage, ReadStats, RetryInPlace, SourceState, describe, engine_state, innermost, key_facts, tell_engine,
 };
 
 use crate::clock::{Clock, SystemClock};

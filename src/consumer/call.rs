@@ -12,22 +12,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::{Empty, display};
 
-use super::erased_handler::{Callee, Results};
 use super::control::Control;
+use super::erased_handler::{Callee, Results};
 use super::in_flight::{Batch, InFlight};
-use super::lifecycle;
+use super::lifecycle::{self, LOG};
 use super::on_result::{OnResult, Output, default_on_error};
 use super::verdict::Verdict;
 use crate::error::warnings::limited_error;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
 use crate::message::Message;
-use crate::source::{Cause, Nack, Settlement};
 use crate::message::trace::{Spans, set_sender};
-
-
-
-
+use crate::source::{Cause, Nack, Settlement};
 
 /// The result for one message.
 struct Ended {
@@ -54,7 +50,7 @@ impl Caller {
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
         let mut contexts = Batch::with_capacity(batch.len());
         batch.iter().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
-        let (span, mut results) = (begin(&self.control, batch), Batch::new());
+        let (span, mut results) = (begin_span(&self.control, batch), Batch::new());
         {
             let mut call = pin!(self.call(&mut contexts, &first, &mut results));
             // `instrument` would enter the span once more, only to drop the future.
@@ -89,7 +85,7 @@ impl Caller {
             if may_have_given_up && in_flight.call.is_made {
                 self.keep_message(&mut in_flight.verdict);
             }
-            end(in_flight);
+            end_span(in_flight);
         }
     }
 
@@ -217,11 +213,6 @@ fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut Batch<
     each.extend(repeat_n(for_all, count).map(erase));
 }
 
-// JOINED: The spans of a consumer.
-
-/// The target of spans and logs about calls.
-pub(super) const LOG: &str = "windlass::consumer::worker";
-
 macro_rules! process_span {
     ($control:expr, $($fields:tt)+) => {
         tracing::info_span!(
@@ -243,25 +234,25 @@ macro_rules! process_span {
 ///
 /// The span of a batch links to them, and the call of a single message runs in that of the message.
 #[inline]
-pub(super) fn begin(control: &Control, batch: &mut [Box<InFlight>]) -> Option<Span> {
+fn begin_span(control: &Control, batch: &mut [Box<InFlight>]) -> Option<Span> {
     match Spans::wanted() {
         Spans::None => None,
-        spans => Some(of_call(control, spans, batch)),
+        spans => Some(call_span(control, spans, batch)),
     }
 }
 
-fn of_call(control: &Control, spans: Spans, batch: &mut [Box<InFlight>]) -> Span {
+fn call_span(control: &Control, spans: Spans, batch: &mut [Box<InFlight>]) -> Span {
     let mut called = Batch::from_iter(batch.iter_mut().filter(|in_flight| in_flight.call.is_made));
     match (spans, &mut called[..]) {
         (Spans::Full, [only]) => {
-            let span = of_message(control, &only.message);
+            let span = message_span(control, &only.message);
             only.call.span = Some(Box::new(span.clone()));
             span
         }
         (Spans::Full, all) => {
             let span = process_span!(control, messaging.batch.message_count = all.len());
             for in_flight in all {
-                let own = of_message(control, &in_flight.message);
+                let own = message_span(control, &in_flight.message);
                 span.follows_from(&own);
                 in_flight.call.span = Some(Box::new(own));
             }
@@ -272,7 +263,7 @@ fn of_call(control: &Control, spans: Spans, batch: &mut [Box<InFlight>]) -> Span
     }
 }
 
-fn of_message(control: &Control, message: &Message) -> Span {
+fn message_span(control: &Control, message: &Message) -> Span {
     let span = process_span!(
         control,
         messaging.message.id = message.id(),
@@ -288,7 +279,7 @@ fn of_message(control: &Control, message: &Message) -> Span {
 }
 
 /// Records the verdict in the span of a message, and closes the span.
-pub(super) fn end(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
+fn end_span(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
     let Some(span) = call.span.take() else { return };
     span.record("windlass.outcome", outcome.name());
     span.record("windlass.settlement", display(Escaped(settlement)));
@@ -299,6 +290,3 @@ pub(super) fn end(InFlight { call, verdict: Verdict { outcome, settlement, .. },
         }
     }
 }
-
-
-

@@ -16,13 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::event::ConsumerEvent;
 use super::in_flight::{InFlight, Notes, RouteTurn, SpareBoxes};
+use super::late_successes::Successes;
 use super::log::ResultLog;
 use super::progress::Progress;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Rules, Scheduler};
 use super::stall::{Situation, StallDetector};
 use super::status::{ShutdownReport, Stats, Status};
-use super::late_successes::Successes;
 use super::verdict::{self, Policy, Verdict};
 use crate::clock::{Clock, earliest};
 use crate::error::warnings::WarningLimit;
@@ -32,10 +32,6 @@ use crate::handler::{CircuitBreaker, CircuitState, Observer, Outcome, Owner, Rec
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{PoisonIds, Suspicion};
 use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState, engine_state};
-
-
-
-
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";

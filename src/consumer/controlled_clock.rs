@@ -6,16 +6,14 @@ use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 
-use super::erased_handler::{Callee, Failures, Results};
 use super::control::Control;
+use super::erased_handler::{Callee, Failures, Results};
 use super::in_flight::Batch;
 use super::running::RunningCall;
 use super::status::Status;
 use crate::clock::ControlledClock;
 use crate::handler::{Context, HandlerError};
 use crate::message::Message;
-
-
 
 /// Wraps the handler, if the consumer has a controlled clock.
 pub(super) fn attach(control: &Arc<Control>, handler: Box<dyn Callee>) -> Box<dyn Callee> {

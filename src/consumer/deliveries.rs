@@ -11,27 +11,24 @@
 //! last one is acked or dead-lettered.
 //! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::streams).
 
-
-use std::sync::Arc;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
+use super::stream::{Buffer, Feed, Started};
 use crate::codec::Codec;
-use crate::error::{Result, BoxError};
-use crate::handler::{Decoder, Done, HandlerError};
-use crate::source::{MessageSource, Nack, Settlement, ReceiveGuard, adapt_for_stream};
-use crate::consumer::RetryPolicy;
-use super::stream::{Feed, Started, Buffer};
-use crate::message::Message;
 use crate::codec::queue::is_dead_letter_queue;
+use crate::error::{BoxError, Result};
+use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::unknown_kinds::Sighting;
+use crate::handler::{Decoder, Done, HandlerError};
+use crate::message::Message;
+use crate::source::{MessageSource, Nack, ReceiveGuard, Settlement, adapt_for_stream};
 
-
-
-
-
+/// The pause after a rejected message of a dead-letter queue. It stays in that queue, and comes back at once.
+const PAUSE: Duration = Duration::from_millis(100);
 
 impl dyn MessageSource {
     /// Returns the messages of this source as a stream.
@@ -142,8 +139,6 @@ pub type Deliveries = BoxStream<'static, Result<StreamDelivery>>;
 
 /// The payloads of a source as a stream. Treats errors like [`Deliveries`].
 pub type Payloads<T> = BoxStream<'static, Result<(T, StreamDelivery)>>;
-
-// JOINED: A message that a stream has passed to its loop.
 
 /// A message of a [`Deliveries`](Deliveries) stream.
 ///
@@ -290,14 +285,6 @@ impl fmt::Debug for StreamDelivery {
     }
 }
 
-
-
-
-// JOINED: Decodes the next message for a stream, and keeps those from the loop that cannot be handled.
-
-/// The pause after a rejected message of a dead-letter queue. It stays in that queue, and comes back at once.
-const PAUSE: Duration = Duration::from_millis(100);
-
 struct Receiver {
     feed: Arc<Feed>,
     buffer: Buffer,
@@ -353,6 +340,3 @@ impl Drop for Receiver {
         self.feed.end();
     }
 }
-
-
-

@@ -8,17 +8,16 @@ use std::time::Duration;
 use futures::future::select;
 use tokio::task;
 
-use super::controlled_clock;
 use super::control::{Control, LOG};
+use super::controlled_clock;
 use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Health;
 
-
-
-
+/// The highest `max_concurrent`. Each needs a task.
+const MOST_WORKERS: usize = 65_536;
 
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
 #[derive(Clone)]
@@ -199,11 +198,6 @@ impl fmt::Debug for ConsumerHandle {
     }
 }
 
-// JOINED: Checks the limits that can also change while a consumer runs.
-
-/// The highest `max_concurrent`. Each needs a task.
-const MOST_WORKERS: usize = 65_536;
-
 pub(super) fn check_concurrency(operation: &'static str, max: usize) -> Result<()> {
     match max {
         1..=MOST_WORKERS => Ok(()),
@@ -226,6 +220,3 @@ pub(super) fn check_rate_limit(
 pub(super) fn invalid(operation: &'static str, text: String) -> Error {
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
-
-
-

@@ -4,13 +4,13 @@
 //! stays in the keeper meanwhile, where one sweep renews all leases. A worker that is aborted requeues its messages, so it
 //! leaves none behind.
 
+use std::mem::MaybeUninit;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::mem::MaybeUninit;
 
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tracing::Span;
-use parking_lot::Mutex;
 
 use super::verdict::Verdict;
 use crate::handler::{HandlerError, Outcome, Record, Routes};
@@ -18,7 +18,8 @@ use crate::message::Message;
 use crate::source::crashes::{Losses, Suspicion};
 use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, RetryInPlace, Settlement};
 
-
+/// The largest number of spare boxes, which take about 150 kB.
+const MAX: usize = 256;
 
 /// A value for each message of a call. A single one needs no allocation.
 pub(super) type Batch<T> = SmallVec<T, 1>;
@@ -228,13 +229,6 @@ impl Call {
     }
 }
 
-// JOINED: Keeps the boxes of settled messages for the next ones.
-// JOINED:
-// JOINED: Messages arrive and leave in batches that overflow the small caches of an allocator, and often on different threads.
-
-/// The largest number of spare boxes, which take about 150 kB.
-const MAX: usize = 256;
-
 #[derive(Default)]
 pub(super) struct SpareBoxes(Mutex<Vec<Box<MaybeUninit<InFlight>>>>);
 
@@ -253,6 +247,3 @@ impl SpareBoxes {
         spare.extend(emptied.into_iter().take(room));
     }
 }
-
-
-

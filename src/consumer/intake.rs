@@ -8,8 +8,8 @@ use futures::future::{Either, select};
 use futures::poll;
 use tokio::sync::futures::Notified;
 
-use super::erased_handler::each;
 use super::control::{Control, State};
+use super::erased_handler::each;
 use super::in_flight::{InFlight, Place};
 use super::keys::{KeyOf, follow_queue};
 use super::lifecycle;
@@ -19,8 +19,6 @@ use super::status::{PauseReason, Status};
 use crate::clock::within;
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::source::Delivery;
-
-
 
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 

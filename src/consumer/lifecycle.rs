@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use super::control::{Control, State};
 use super::in_flight::{InFlight, Notes, RouteTurn};
-use super::call::LOG;
 use super::verdict::Verdict;
 use crate::clock::after;
 use crate::codec::queue::is_dead_letter_queue;
@@ -16,6 +15,8 @@ use crate::message::Message;
 use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Delivery, Nack, RetryInPlace, Settlement, expiry, key_facts};
 
+/// The target of spans and logs about calls.
+pub(super) const LOG: &str = "windlass::consumer::worker";
 
 /// The number of attempts in a full batch. Most failures have nothing to do with the messages.
 const FULL_ATTEMPTS: u32 = 2;

@@ -1,6 +1,5 @@
 //! The lines of the log about the results of messages. Consumers and streams share them.
 
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +12,15 @@ use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::{Message, RecentMessages};
 use crate::source::{MessageSource, Nack, Settlement, SourceState, log_dead_letter};
 
-
-
 /// The target of these lines.
 pub(super) const LOG: &str = "windlass::consumer::reporter";
+
+/// The attempt whose failure is the first with a warning, however short the delays are. It also covers a message whose
+/// earlier attempts have failed in other processes.
+const ATTEMPTS: u32 = 5;
+
+/// The time of failures that is worth a warning in an earlier attempt, and the shortest one between two warnings.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Logs a retry at `INFO`. Only a first failure is sure to get its line. The others share a limit, whose next line has their
 /// number, because a long outage fails each message dozens of times.
@@ -145,18 +149,6 @@ impl ResultLog {
     }
 }
 
-// JOINED: Decides when a message that keeps failing is worth a warning. Does no I/O, and takes the time as an argument.
-// JOINED:
-// JOINED: A few quick retries are normal. After that, the warnings about a message come at growing intervals, which leaves room in
-// JOINED: the limit of its consumer for other messages.
-
-/// The attempt whose failure is the first with a warning, however short the delays are. It also covers a message whose
-/// earlier attempts have failed in other processes.
-const ATTEMPTS: u32 = 5;
-
-/// The time of failures that is worth a warning in an earlier attempt, and the shortest one between two warnings.
-const PATIENCE: Duration = Duration::from_secs(60);
-
 /// The messages that have failed in this process, and may fail again.
 struct FailingMessages {
     recent: RecentMessages<History>,
@@ -179,13 +171,7 @@ impl FailingMessages {
     }
 
     /// Records a failure that began at `since`, after which the message returns in `delay`. Returns true if a warning is due.
-    fn note_failure(
-        &mut self,
-        message: &Message,
-        since: Instant,
-        delay: Duration,
-        now: Instant,
-    ) -> bool {
+    fn note_failure(&mut self, message: &Message, since: Instant, delay: Duration, now: Instant) -> bool {
         let mut lost = now.saturating_duration_since(since);
         let history = self.recent.update(&message.as_retried(), |history| {
             history.failing_since.get_or_insert(since);
@@ -221,6 +207,3 @@ impl History {
         self.failing_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 }
-
-
-

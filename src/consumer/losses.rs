@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use super::control::{Control, Reach};
+use super::lifecycle::LOG;
 use super::running::LostMessage;
-use super::call::LOG;
 use crate::error::Escaped;
 use crate::error::warnings::limited_warn;
-
 
 /// Never returns.
 pub(super) async fn run(control: Arc<Control>) {

@@ -8,14 +8,12 @@ use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 
-use super::erased_handler::{Callee, Failures, Results};
 use super::control::Control;
+use super::erased_handler::{Callee, Failures, Results};
 use super::in_flight::{Batch, Place};
 use super::scheduler::Mode;
 use crate::handler::{Context, HandlerError};
 use crate::message::Message;
-
-
 
 thread_local! {
     /// The crash test that runs on this thread. `crash_test::point` has no argument through which it could find that test, and

@@ -34,14 +34,11 @@ use self::rates::Rates;
 use super::in_flight::InFlight;
 use super::progress::StallReason;
 use super::stall::FailingKey;
-use super::status::{Status, ThrottleReason};
+use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::{after, earliest};
 use crate::handler::Concurrency;
 use crate::source::crashes::Suspicion;
 use crate::source::{Nack, Prefetch};
-use self::rules::{Rules, Order};
-use crate::consumer::in_flight::InFlight;
-use crate::consumer::status::{PauseReason, Status};
 
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
 const MAX_SETTLING: usize = 4_096;
@@ -49,6 +46,15 @@ const MAX_SETTLING: usize = 4_096;
 /// The memory that the consumer needs beside a message. It counts for those beyond `max_waiting`, or millions could fit.
 /// The default limit in bytes then also ends before RabbitMQ's largest prefetch of 65,535.
 const OVERHEAD_BYTES: usize = 2_048;
+
+/// The number of places for which a refill waits, unless that is more than an eighth of the backlog.
+const MAX_STEP: usize = 100;
+
+/// The longest time by which that delays the next message in the queue, whose key may be free.
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+/// The time between two checks whether waiting messages must return to the queue.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -679,16 +685,6 @@ impl Scheduler {
     }
 }
 
-// JOINED: Lets a full backlog make room for many messages before it receives again.
-// JOINED:
-// JOINED: Behind a busy key, each settlement frees one place. Filling it at once would take one fetch for each message.
-
-/// The number of places for which a refill waits, unless that is more than an eighth of the backlog.
-const MAX_STEP: usize = 100;
-
-/// The longest time by which that delays the next message in the queue, whose key may be free.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-
 #[derive(Default)]
 struct Refill {
     paused_until: Option<Instant>,
@@ -734,14 +730,6 @@ impl Space {
         Self { free, step: MAX_STEP.min(backlog.len().min(rules.max_waiting) / 8) }
     }
 }
-
-
-
-
-// JOINED: Follows the return of waiting and prefetched messages to the queue, and decides when they have waited for too long.
-
-/// The time between two checks whether waiting messages must return to the queue.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The waiting messages that return to the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -792,14 +780,7 @@ impl Releases {
 
     /// Asks for the release of messages that wait for too long, or that another consumer could handle while this one is blocked.
     #[inline]
-    fn review(
-        &mut self,
-        backlog: &Backlog,
-        rules: &Rules,
-        rates: &Rates,
-        status: Status,
-        now: Instant,
-    ) {
+    fn review(&mut self, backlog: &Backlog, rules: &Rules, rates: &Rates, status: Status, now: Instant) {
         let is_blocked = rules.order != Order::ByKeyThroughRetries
             && (matches!(status, Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen))
                 || rates.is_closed() && backlog.len() > 0);
@@ -820,6 +801,3 @@ impl Releases {
         }
     }
 }
-
-
-

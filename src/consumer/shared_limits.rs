@@ -12,6 +12,9 @@ use crate::clock::within;
 use crate::error::warnings::limited_warn;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
+/// The target of logs about shared limits.
+const LOG: &str = "windlass::consumer::reserver";
+
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));
 

@@ -3,29 +3,55 @@
 //! There is one rule: it is stalled if an [`Obstacle`] has kept it from finishing a message for 30 s. A pause and a blockage
 //! are known to last, so they count at once.
 
-
-use std::time::{Duration, Instant};
 use std::fmt;
+use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::Status;
+use super::verdict::CallFailure;
 use crate::broker::LimitObstacle;
 use crate::clock::after;
-use crate::source::{SourceState, Cause};
-use crate::source::crashes::neighbours::explain_suspect_of;
 use crate::message::Message;
+use crate::source::crashes::neighbours::explain_suspect_of;
 use crate::source::crashes::removal_advice;
-use crate::consumer::running::RunningCall;
-use crate::consumer::verdict::CallFailure;
-
-
+use crate::source::{Cause, SourceState};
 
 /// The time after which a setback that is not repeated is over. It exceeds the time limit of a fetch and its pause, and
 /// is shorter than a stall, so that a single error is no stall.
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
+
+/// The time without progress that is a stall.
+const STALL_AFTER: Duration = Duration::from_secs(30);
+
+/// The time by which a call must outlast the last failed one to count as healthy.
+const MARGIN: Duration = Duration::from_secs(30);
+
+/// The number of characters of a key that the log shows.
+const LONGEST_TEXT: usize = 100;
+
+/// The number of different messages that must fail.
+const MESSAGES: usize = 3;
+
+/// The number of failed calls, or else their total duration. A replica sees only its share of the calls, so a few quick
+/// failures in a row happen to each service with occasional errors.
+const CALLS: u32 = 10;
+const WASTED: Duration = Duration::from_secs(30);
+
+/// The time between the first failure and the last one. Another replica may take the retries after a brief fault, and
+/// this one then sees no success.
+const SPAN: Duration = Duration::from_secs(15);
+
+/// The time in which a retry that is due must start here. Otherwise, another replica has it.
+const RETRY_WAIT: Duration = Duration::from_secs(10);
+
+/// The time for which failures count as going on, after the last retry was due.
+const MEMORY: Duration = Duration::from_secs(90);
+
+/// The time between two checks.
+const INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct StallDetector {
     status: Status,
@@ -272,14 +298,6 @@ impl StallDetector {
     }
 }
 
-// JOINED: The times of a series of failed calls. Does no I/O.
-
-/// The time without progress that is a stall.
-const STALL_AFTER: Duration = Duration::from_secs(30);
-
-/// The time by which a call must outlast the last failed one to count as healthy.
-const MARGIN: Duration = Duration::from_secs(30);
-
 /// Returns the time at which something has lasted for as long as a stall takes.
 fn becomes_long_at(since: Instant) -> Instant {
     after(since, STALL_AFTER)
@@ -321,14 +339,6 @@ impl Streak {
     }
 }
 
-
-
-
-// JOINED: Describes a key whose messages wait behind a failed one.
-
-/// The number of characters of a key that the log shows.
-const LONGEST_TEXT: usize = 100;
-
 /// An ordered key whose first message waits for a retry.
 pub(super) struct FailingKey {
     pub(super) streak: Streak,
@@ -341,12 +351,7 @@ pub(super) struct FailingKey {
 }
 
 impl FailingKey {
-    pub(super) fn new(
-        text: Option<&str>,
-        message: &Message,
-        error: &Cause,
-        streak: Streak,
-    ) -> Self {
+    pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
         let text = text.map(|text| crate::error::text::shorten(text, LONGEST_TEXT));
         let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
         Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
@@ -368,29 +373,6 @@ impl fmt::Display for FailingKey {
         write!(f, "; last error: {error}; {advice}")
     }
 }
-
-
-
-
-// JOINED: Tells failures that stall a consumer from a bad message, and from a brief fault. Does no I/O.
-
-/// The number of different messages that must fail.
-const MESSAGES: usize = 3;
-
-/// The number of failed calls, or else their total duration. A replica sees only its share of the calls, so a few quick
-/// failures in a row happen to each service with occasional errors.
-const CALLS: u32 = 10;
-const WASTED: Duration = Duration::from_secs(30);
-
-/// The time between the first failure and the last one. Another replica may take the retries after a brief fault, and
-/// this one then sees no success.
-const SPAN: Duration = Duration::from_secs(15);
-
-/// The time in which a retry that is due must start here. Otherwise, another replica has it.
-const RETRY_WAIT: Duration = Duration::from_secs(10);
-
-/// The time for which failures count as going on, after the last retry was due.
-const MEMORY: Duration = Duration::from_secs(90);
 
 /// The failed calls of a consumer.
 pub(super) struct FailedCalls {
@@ -528,17 +510,6 @@ impl FailedCalls {
     }
 }
 
-
-
-
-// JOINED: Plans the checks for a stall. Does no I/O, and takes the time as an argument.
-// JOINED:
-// JOINED: Checks have a fixed beat. Those that could only repeat the last answer are left out, because each one would stop the
-// JOINED: controlled clock of a test that skips a day.
-
-/// The time between two checks.
-const INTERVAL: Duration = Duration::from_secs(10);
-
 #[derive(Clone, Copy)]
 enum Checks {
     /// The consumer is idle, and needs no timer.
@@ -594,6 +565,3 @@ fn beat(first: Instant, time: Instant) -> Instant {
     let beats = time.saturating_duration_since(first).as_nanos().div_ceil(INTERVAL.as_nanos());
     after(first, INTERVAL.saturating_mul(beats.try_into().unwrap_or(u32::MAX)))
 }
-
-
-

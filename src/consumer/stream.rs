@@ -3,62 +3,57 @@
 //! So a stream keeps keys in order, isolates suspects and notices a stall by the same rules as a consumer. A loop counts as one
 //! worker that is free whenever it polls its stream, however many deliveries it holds.
 
+use std::slice;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use std::slice;
 
-use tokio::runtime::Handle;
-use tokio_util::task::TaskTracker;
 use futures::FutureExt;
 use futures::future::join4;
+use tokio::runtime::Handle;
 use tokio::task::unconstrained;
+use tokio_util::task::TaskTracker;
 
-use crate::consumer::control::{Control, Reach, State};
-use crate::consumer::in_flight::{InFlight, Notes};
-use crate::consumer::keys::KeyOf;
-use crate::consumer::scheduler::{Mode, Step, Scheduler};
 use super::builder::Settings;
-use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
-use crate::message::Message;
-use crate::source::{Background, Drops, MessageSource, Nack, Reader, Settlement, SourceState, expiry, innermost, key_facts, last_step, settle, tell_engine, Health, REQUEUE_PAUSES, FREE_RETRIES};
-use crate::clock::{within, tracked};
-use crate::consumer::intake::{self, Intake};
-use crate::consumer::{lifecycle, losses, neighbours, release, watcher, report};
+use super::control::{Control, Reach, State};
+use super::in_flight::{InFlight, Notes};
+use super::intake::{self, Intake};
+use super::keys::KeyOf;
+use super::lifecycle;
+use super::losses;
+use super::neighbours;
+use super::on_result::default_on_result;
+use super::release;
+use super::report;
+use super::retry_limits::check_retries_of_stream;
+use super::scheduler::{Mode, Scheduler, Step};
+use super::settle::retry_in_place;
+use super::status::Status;
+use super::verdict::Verdict;
+use super::watcher;
 use crate::clock::backoff::Backoff;
-use crate::consumer::on_result::default_on_result;
-use crate::consumer::retry_limits::check_retries_of_stream;
-use crate::consumer::settle::retry_in_place;
-use crate::consumer::status::Status;
-use crate::consumer::verdict::Verdict;
+use crate::clock::{tracked, within};
+use crate::error::{Caught, Error, ErrorKind, Result, catch_async};
 use crate::handler::retry_policy::RetryPolicy;
 use crate::handler::{HandlerError, Outcome};
-
-
-
-
-
-// JOINED: The state of a stream, from its first poll until its last delivery is gone.
+use crate::message::Message;
+use crate::source::{
+    Background, Drops, FREE_RETRIES, Health, MessageSource, Nack, REQUEUE_PAUSES, Reader, Settlement,
+    SourceState, expiry, innermost, key_facts, last_step, settle, tell_engine,
+};
 
 const LOG: &str = "windlass::deliveries";
 
-/// The state that a stream shares with its deliveries.
-pub(crate) struct Feed {
-    control: Arc<Control>,
-    key_of: Option<KeyOf>,
-    background: Background,
-    /// Has a task for each settlement that the loop does not wait for. The scheduler limits their number.
-    unconfirmed: TaskTracker,
-    /// The runtime of those tasks.
-    runtime: OnceLock<Handle>,
-    drops: Drops,
-    /// True if the loop has dropped a delivery since it got the last one.
-    has_dropped: AtomicBool,
-    /// The number of settlements in a row that have returned a circling message at once.
-    circling: AtomicU32,
-    has_checked_policy: AtomicBool,
-}
+/// While the stream may not receive, the time between two checks whether the program has closed its source.
+const CLOSE_CHECK: Duration = Duration::from_secs(1);
+
+/// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
+const RETRY_DELAYS: Backoff =
+    Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
+
+/// The delay of a message whose result has requeued it before, as backpressure does.
+const REQUEUE_DELAY: Duration = Duration::from_secs(1);
 
 /// A message that has left the scheduler. If it is dropped, it stays in flight until the feed is.
 pub(crate) struct Started(Box<InFlight>);
@@ -76,6 +71,27 @@ impl Started {
     pub(crate) fn settlement(&self) -> &Settlement {
         &self.0.verdict.settlement
     }
+}
+
+/// The place of a message on its way through [`Feed::next`].
+#[derive(Default)]
+pub(crate) struct Buffer(Vec<Box<InFlight>>);
+
+/// The state that a stream shares with its deliveries.
+pub(crate) struct Feed {
+    control: Arc<Control>,
+    key_of: Option<KeyOf>,
+    background: Background,
+    /// Has a task for each settlement that the loop does not wait for. The scheduler limits their number.
+    unconfirmed: TaskTracker,
+    /// The runtime of those tasks.
+    runtime: OnceLock<Handle>,
+    drops: Drops,
+    /// True if the loop has dropped a delivery since it got the last one.
+    has_dropped: AtomicBool,
+    /// The number of settlements in a row that have returned a circling message at once.
+    circling: AtomicU32,
+    has_checked_policy: AtomicBool,
 }
 
 impl Feed {
@@ -118,59 +134,7 @@ impl Feed {
     pub(crate) fn extend(&self, started: &Started) -> Caught {
         self.control.read(|state| state.keeper.extend(started.0.id))
     }
-}
 
-impl Drop for Feed {
-    /// Returns the messages that wait for their key, or that are set aside.
-    fn drop(&mut self) {
-        self.background.stop();
-        tell_engine(self.source(), Reader { is_loop: false, ..self.control.rules.reader });
-        let receipts = self.control.update(|state, _| state.keeper.remove_all());
-        if key_facts(self.source()).is_left_to_consumer && !receipts.is_empty() {
-            // Only a release keeps their order. An engine starts it at once, and finishes it in a task of its own.
-            drop(innermost(self.source()).release_with(receipts));
-        } else {
-            let requeue = Nack::requeue_now("released").into();
-            receipts.into_iter().for_each(|receipt| drop(settle(self.source(), Some(receipt), &requeue)));
-        }
-    }
-}
-
-/// The settlements of a stream that has ended. Warns if the runtime shuts down before the broker has answered them.
-struct LastSettlements {
-    queue: Arc<str>,
-    unconfirmed: TaskTracker,
-    are_answered: bool,
-}
-
-impl LastSettlements {
-    async fn wait(mut self) {
-        self.unconfirmed.wait().await;
-        self.are_answered = true;
-    }
-}
-
-impl Drop for LastSettlements {
-    fn drop(&mut self) {
-        if !self.are_answered {
-            tracing::warn!(
-                target: LOG, queue = &*self.queue,
-                "the program has ended before the broker confirmed the last settlements of a stream, so their \
-                 messages may be redelivered and handled again"
-            );
-        }
-    }
-}
-
-
-
-
-// JOINED: Gets the next message for a loop, and does the work for it that a consumer leaves to other tasks.
-
-/// While the stream may not receive, the time between two checks whether the program has closed its source.
-const CLOSE_CHECK: Duration = Duration::from_secs(1);
-
-impl Feed {
     /// Waits for the next message that may start. The stream must not drop this call and make another one.
     ///
     /// `batch` is empty before and after it, and only saves an allocation. The future is moved for each message, so its rare
@@ -246,40 +210,7 @@ impl Feed {
         }
         step
     }
-}
 
-/// The place of a message on its way through [`Feed::next`].
-#[derive(Default)]
-pub(crate) struct Buffer(Vec<Box<InFlight>>);
-
-/// Does for a stream what the tasks beside the workers do for a consumer. Returns only after a panic.
-async fn keep_house(control: Arc<Control>) {
-    // The end of the last runtime may have cut a release short.
-    control.update(|state, _| state.scheduler.end_release());
-    let tasks = join4(
-        neighbours::run(&control),
-        watcher::run(&control),
-        release::run(Arc::clone(&control)),
-        losses::run(Arc::clone(&control)),
-    );
-    if let Err(panic) = catch_async("receive", tasks).await {
-        control.fail(panic);
-    }
-}
-
-
-
-
-// JOINED: Gives the verdicts on the messages of a loop, and carries them out.
-
-/// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
-const RETRY_DELAYS: Backoff =
-    Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
-
-/// The delay of a message whose result has requeued it before, as backpressure does.
-const REQUEUE_DELAY: Duration = Duration::from_secs(1);
-
-impl Feed {
     /// Gives the verdict for the result of the loop's work, as a consumer does.
     pub(crate) fn decide_result(
         &self,
@@ -442,5 +373,59 @@ impl Feed {
     }
 }
 
+impl Drop for Feed {
+    /// Returns the messages that wait for their key, or that are set aside.
+    fn drop(&mut self) {
+        self.background.stop();
+        tell_engine(self.source(), Reader { is_loop: false, ..self.control.rules.reader });
+        let receipts = self.control.update(|state, _| state.keeper.remove_all());
+        if key_facts(self.source()).is_left_to_consumer && !receipts.is_empty() {
+            // Only a release keeps their order. An engine starts it at once, and finishes it in a task of its own.
+            drop(innermost(self.source()).release_with(receipts));
+        } else {
+            let requeue = Nack::requeue_now("released").into();
+            receipts.into_iter().for_each(|receipt| drop(settle(self.source(), Some(receipt), &requeue)));
+        }
+    }
+}
 
+/// The settlements of a stream that has ended. Warns if the runtime shuts down before the broker has answered them.
+struct LastSettlements {
+    queue: Arc<str>,
+    unconfirmed: TaskTracker,
+    are_answered: bool,
+}
 
+impl LastSettlements {
+    async fn wait(mut self) {
+        self.unconfirmed.wait().await;
+        self.are_answered = true;
+    }
+}
+
+impl Drop for LastSettlements {
+    fn drop(&mut self) {
+        if !self.are_answered {
+            tracing::warn!(
+                target: LOG, queue = &*self.queue,
+                "the program has ended before the broker confirmed the last settlements of a stream, so their \
+                 messages may be redelivered and handled again"
+            );
+        }
+    }
+}
+
+/// Does for a stream what the tasks beside the workers do for a consumer. Returns only after a panic.
+async fn keep_house(control: Arc<Control>) {
+    // The end of the last runtime may have cut a release short.
+    control.update(|state, _| state.scheduler.end_release());
+    let tasks = join4(
+        neighbours::run(&control),
+        watcher::run(&control),
+        release::run(Arc::clone(&control)),
+        losses::run(Arc::clone(&control)),
+    );
+    if let Err(panic) = catch_async("receive", tasks).await {
+        control.fail(panic);
+    }
+}

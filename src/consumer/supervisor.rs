@@ -11,24 +11,32 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::call::Caller;
 use super::control::{Control, LOG, View};
+use super::idle;
 use super::keys::KeyOf;
+use super::losses;
+use super::neighbours;
 use super::progress::StallReason;
-use super::settle::Settler;
-use super::status::{ShutdownReport, Status, Stats};
-use super::worker::Workers;
-use super::{idle, losses, neighbours, release, report, shared_limits, watcher};
-use crate::broker::SharedLimit;
-use crate::clock::{tracked, after, within};
-use crate::error::warnings::limited_error;
-use crate::error::{Error, ErrorKind, Escaped, catch_async, Chain, Result};
+use super::release;
+use super::report;
 use super::scheduler::Order;
-
-
-
-
+use super::settle::Settler;
+use super::shared_limits;
+use super::status::{ShutdownReport, Stats, Status};
+use super::watcher;
+use super::worker::Workers;
+use crate::broker::SharedLimit;
+use crate::clock::{after, tracked, within};
+use crate::error::warnings::limited_error;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time limit for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The time limit for closing the source. The engine needs at most this long.
+const CLOSE_LIMIT: Duration = Duration::from_secs(7);
 
 /// Returns the task that runs a consumer from its start to its report.
 pub(super) fn run(
@@ -161,14 +169,6 @@ fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
     Error::new(ErrorKind::Other, operation).with_message(text)
 }
 
-// JOINED: Ends a consumer in steps, each with a time limit.
-
-/// The time limit for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
-const GRACE: Duration = Duration::from_secs(1);
-
-/// The time limit for closing the source. The engine needs at most this long.
-const CLOSE_LIMIT: Duration = Duration::from_secs(7);
-
 /// The tasks of a consumer.
 pub(super) struct Tasks {
     pub(super) workers: JoinSet<Result<()>>,
@@ -251,6 +251,3 @@ async fn end_workers(control: &Control, tasks: &mut Tasks, timeout: Duration) {
 async fn join<R: 'static>(tasks: &mut JoinSet<R>) {
     while tasks.join_next().await.is_some() {}
 }
-
-
-

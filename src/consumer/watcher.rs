@@ -1,29 +1,33 @@
 //! Watches all that changes outside of the lock: the time, the readiness, the circuit breakers and the source.
 
 use std::future::pending;
-use std::time::{Instant, Duration};
 use std::hash::Hash;
 use std::mem::replace;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::future::select_all;
+use rustc_hash::FxHashMap;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::watch;
-use rustc_hash::FxHashMap;
 
 use super::control::Control;
-use super::status::Status;
-use crate::clock::{Clock, earliest};
-use crate::handler::CircuitBreaker;
-use super::progress::{Progress, Stall, StallReason};
-use crate::error::Escaped;
-use crate::error::warnings::{Alarm, WarningLimit, limited_warn};
-use crate::source::SourceState;
-use crate::source::crashes::neighbours::explain_suspect_of;
 #[cfg(feature = "metrics")]
 use super::exporters::{Gauge, count, register};
+use super::progress::{Progress, Stall, StallReason};
+use super::status::Status;
+use crate::clock::{Clock, earliest};
+use crate::error::Escaped;
+use crate::error::warnings::{Alarm, WarningLimit, limited_warn};
+use crate::handler::CircuitBreaker;
+use crate::source::SourceState;
+use crate::source::crashes::neighbours::explain_suspect_of;
 
+/// The target of logs about throttling, pauses and stalls.
+const LOG: &str = "windlass::consumer::announcer";
 
+/// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
+const LONG_CALL: Duration = Duration::from_secs(600);
 
 /// Lets the scheduler and the announcer follow each change. Never returns.
 pub(super) async fn run(control: &Control) {
@@ -74,11 +78,6 @@ async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {
         None => pending().await,
     }
 }
-
-// JOINED: Says in the log and in metrics when and why a consumer or a stream is throttled, paused or stalled.
-
-/// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
-const LONG_CALL: Duration = Duration::from_secs(600);
 
 pub(super) struct Announcer<'a> {
     control: &'a Control,
@@ -174,6 +173,7 @@ impl<'a> Announcer<'a> {
             && status == Status::Running
         {
             tracing::info!(
+                target: LOG,
                 queue,
                 reason = reason.name(),
                 ?lasted,
@@ -214,6 +214,7 @@ impl<'a> Announcer<'a> {
         {
             let (queue, word) = (&*self.control.queue, if was_pause { "paused" } else { "stalled" });
             tracing::info!(
+                target: LOG,
                 queue,
                 reason = reason.name(),
                 ?lasted,
@@ -251,9 +252,9 @@ impl<'a> Announcer<'a> {
     fn log(&self, is_fault: bool, reason: StallReason, text: &str) {
         let (queue, reason) = (&*self.control.queue, reason.name());
         if is_fault {
-            tracing::warn!(queue, reason, "{}", Escaped(text));
+            tracing::warn!(target: LOG, queue, reason, "{}", Escaped(text));
         } else {
-            tracing::info!(queue, reason, "{}", Escaped(text));
+            tracing::info!(target: LOG, queue, reason, "{}", Escaped(text));
         }
     }
 
@@ -265,7 +266,7 @@ impl<'a> Announcer<'a> {
         let unlimited = calls.iter().filter(|call| call.timeout.is_none());
         for call in unlimited.filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
             limited_warn!(
-                self.long_calls, now, target: module_path!(), queue,
+                self.long_calls, now, target: LOG, queue,
                 "{}; to cancel handler calls that hang, set a `timeout`", Escaped(call.describe(now))
             );
             self.long_call = Some(call.since);
@@ -300,6 +301,3 @@ impl Drop for Announcer<'_> {
         self.set_gauges(Status::Stopped, &Progress::Stopped);
     }
 }
-
-
-

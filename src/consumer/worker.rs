@@ -43,17 +43,17 @@
 //! A message meets two locks: that of the consumer in `consumer/control.rs`, and that of the engine in `engine/shared.rs`. If
 //! a thread holds both, it has taken the consumer's first.
 
+use std::future::poll_fn;
 use std::mem::{replace, take};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use std::future::poll_fn;
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use futures::poll;
+use tokio::runtime::Handle;
 use tokio::sync::futures::Notified;
 use tokio::task::{self, yield_now};
-use tokio::runtime::Handle;
 
 use super::call::Caller;
 use super::control::{Control, Reach, State};
@@ -63,15 +63,22 @@ use super::keys::KeyOf;
 use super::lifecycle;
 use super::scheduler::Step;
 use super::settle::Settler;
+use crate::clock::Clock;
 use crate::error::Result;
 use crate::handler::Origin;
 use crate::source::{Nack, REQUEUE_PAUSES, SourceState, settle};
-use crate::clock::Clock;
-
-
 
 /// The number of acks at which their batch is sent, although more messages could start.
 const MAX_GATHERED_ACKS: usize = 64;
+
+/// The longest call that counts as quick, and the time after which calls that never wait let other tasks run.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+
+/// The time in calls after which timers and I/O run at once. Otherwise, tokio runs them after every 61st task.
+const LONG_CALL: Duration = Duration::from_millis(20);
+
+/// The least that a call counts for, because a controlled clock stands still.
+const SHORTEST_CALL: Duration = Duration::from_micros(1);
 
 /// The parts that all workers of a consumer share.
 pub(super) struct Workers {
@@ -310,20 +317,6 @@ impl Drop for Worker<'_> {
     }
 }
 
-// JOINED: Follows how a worker's calls behave, and keeps the worker from holding up other tasks.
-// JOINED:
-// JOINED: A handler may never wait, or even block its thread. Tokio then runs no other task on that thread, and two kinds of
-// JOINED: tasks cannot move to another one: the task that was woken last, and those that have called `yield_now`.
-
-/// The longest call that counts as quick, and the time after which calls that never wait let other tasks run.
-const TIME_SLICE: Duration = Duration::from_millis(1);
-
-/// The time in calls after which timers and I/O run at once. Otherwise, tokio runs them after every 61st task.
-const LONG_CALL: Duration = Duration::from_millis(20);
-
-/// The least that a call counts for, because a controlled clock stands still.
-const SHORTEST_CALL: Duration = Duration::from_micros(1);
-
 pub(super) struct Tempo {
     /// True if the last call was quick, and the next messages were there.
     pub(super) is_quick: bool,
@@ -383,6 +376,3 @@ async fn hand_over() {
     })
     .await;
 }
-
-
-

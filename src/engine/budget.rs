@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use super::read_ahead::MAX_AHEAD;
 use crate::source::Prefetch;
 
-
 /// The largest size of one fetch. A client holds several copies of a reply while it reads it.
 const LARGEST_FETCH: usize = 8 << 20;
 

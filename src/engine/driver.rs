@@ -10,8 +10,6 @@ use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};
 
-
-
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
 

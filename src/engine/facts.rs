@@ -6,8 +6,6 @@ use super::priority_probe::SortedQueue;
 use crate::error::Error;
 use crate::source::{Capabilities, KeyFacts, Reader, RetryLimits};
 
-
-
 /// The facts about a queue and its broker, as [`Driver::facts`](super::Driver::facts) returns them.
 ///
 /// Start with [`new`](Self::new), or in a wrapper with the facts of the inner driver, and set the fields that differ:
@@ -106,8 +104,6 @@ impl SourceFacts {
     }
 }
 
-// JOINED: The terms in which a driver stores retries that wait in the process.
-
 /// The place in which a driver stores retries that wait in the process, as those of an ordered consumer do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -146,6 +142,3 @@ impl WaitingRetry {
         due.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
     }
 }
-
-
-

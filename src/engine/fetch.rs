@@ -10,16 +10,14 @@ use futures::future::BoxFuture;
 use super::buffer::Claim;
 use super::driver::{Action, CALL_LIMIT, Credit, Driver, Fetch, LATE_LIMIT};
 use super::facts::SourceFacts;
+use super::priority_probe::{CHECK_INTERVAL, FEW};
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
-use super::priority_probe::{CHECK_INTERVAL, FEW};
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{DeadLetter, Prefetch, Receipt};
-
-
 
 /// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
 const FALLBACK_POLL: Duration = Duration::from_secs(1);

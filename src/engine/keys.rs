@@ -3,11 +3,10 @@
 use std::mem::replace;
 
 use super::driver::Driver;
-use super::state::MOST_KEYLESS;
 use super::shared::{LOG, Locked, Shared};
+use super::state::MOST_KEYLESS;
 use crate::message::Message;
 use crate::source::{Nack, Prefetch, Receipt};
-
 
 impl<D: Driver> Shared<D> {
     /// Follows what a fetch has shown about the keys.

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use crate::clock::after;
 
-
 /// The largest number of messages to buffer.
 pub(super) const MAX_AHEAD: usize = 1_000;
 
@@ -17,6 +16,9 @@ pub(super) const GROWTH: usize = 4;
 
 /// The longest wait for messages that counts as latency of the broker. Only a longer wait lowers the measured pace.
 const LONGEST_LAG: Duration = Duration::from_secs(1);
+
+/// The number of messages in flight from which a program that has settled none is taken to collect a batch.
+const COLLECTING: usize = 256;
 
 /// The number of messages that a consumer needs within `horizon`. It never exceeds [`MAX_AHEAD`].
 pub(super) struct Pace {
@@ -137,15 +139,6 @@ impl Pace {
     }
 }
 
-
-// JOINED: Limits the prefetch on brokers that count deliveries, where each message that waits too long loses an attempt.
-// JOINED:
-// JOINED: The pace alone cannot show slow jobs: ten of them start within a moment, and end within a moment. So only deliveries
-// JOINED: that have ended quickly allow a reserve.
-
-/// The number of messages in flight from which a program that has settled none is taken to collect a batch.
-const COLLECTING: usize = 256;
-
 /// The number of messages that may be buffered. `None` before the first settlement.
 #[derive(Default)]
 pub(super) struct Allowance(Option<usize>);
@@ -244,5 +237,3 @@ mod tests {
         }
     }
 }
-
-

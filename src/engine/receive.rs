@@ -14,12 +14,8 @@ use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
 use crate::error::warnings::limited_warn;
 use crate::error::{ErrorKind, Result};
-use crate::source::{Delivery, Issuer, Prefetch, DropGuard, Nack, Receipt};
 use crate::message::Message;
-
-
-
-
+use crate::source::{Delivery, DropGuard, Issuer, Nack, Prefetch, Receipt};
 
 impl<D: Driver> Shared<D> {
     /// Waits until `deliver` takes something from the buffer. The caller has room for `wanted` messages.
@@ -167,31 +163,7 @@ impl<D: Driver> Shared<D> {
             self.arrived.notify_one();
         }
     }
-}
 
-/// A `receive` that waits.
-struct Waiting<'a, D: Driver> {
-    source: &'a Arc<Shared<D>>,
-    wanted: usize,
-}
-
-impl<D: Driver> Drop for Waiting<'_, D> {
-    fn drop(&mut self) {
-        self.source.with(|state| {
-            state.receivers.count -= 1;
-            state.receivers.wanted -= self.wanted;
-            state.receivers.left_at = self.source.clock.now();
-            self.source.start_reviews(state);
-        });
-    }
-}
-
-// JOINED: Applies the rule for [dropped deliveries](crate::source::Drops) to those that only the engine sees.
-// JOINED:
-// JOINED: A wrapper drops a delivery if its `receive` fails after the inner one, or is cancelled while it awaits something else.
-// JOINED: Without leases, such a message would stay in flight until the source closes.
-
-impl<D: Driver> Shared<D> {
     /// Guards a receipt that goes to a wrapper. The result must not be dropped with the lock of the engine held.
     pub(super) fn guard(self: &Arc<Self>, receipt: Receipt) -> Receipt {
         let (engine, duplicate) = (Arc::downgrade(self), receipt.duplicate());
@@ -239,5 +211,19 @@ impl<D: Driver> Shared<D> {
     }
 }
 
+/// A `receive` that waits.
+struct Waiting<'a, D: Driver> {
+    source: &'a Arc<Shared<D>>,
+    wanted: usize,
+}
 
-
+impl<D: Driver> Drop for Waiting<'_, D> {
+    fn drop(&mut self) {
+        self.source.with(|state| {
+            state.receivers.count -= 1;
+            state.receivers.wanted -= self.wanted;
+            state.receivers.left_at = self.source.clock.now();
+            self.source.start_reviews(state);
+        });
+    }
+}

@@ -7,17 +7,18 @@ use futures::FutureExt;
 
 use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
 use super::reply::{Reply, Results, first_error};
-use super::shared::{Locked, Shared, LOG};
+use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
 use crate::clock::{after, tracked};
-use crate::error::{Result, Chain, Escaped};
+use crate::error::{Chain, Escaped, Result};
 use crate::source::{DropGuard, Receipt};
-
-
 
 /// The time limits for completing all settlements, and for that together with closing the driver.
 const FLUSH_LIMIT: Duration = Duration::from_secs(4);
 const CLOSE_LIMIT: Duration = Duration::from_secs(7);
+
+/// The longest time for which dropping a source blocks its thread.
+const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
 
 impl<D: Driver> Shared<D> {
     /// Stops the fetching, and requeues the messages of `receipts` and the buffer, unless a `receive` starts. The future
@@ -123,11 +124,6 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-// JOINED: Closes a source that the program has dropped without closing it.
-
-/// The longest time for which dropping a source blocks its thread.
-const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
-
 /// Closes the source in a task.
 ///
 /// When `main` returns, its runtime drops that task, and prefetched messages stay hidden until their lease ends. So this
@@ -135,7 +131,7 @@ const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
 ///
 /// The task of a loop waits, too, because `main` may only be waiting for its end. Some brokers get the last acks when the
 /// source closes, and without the last settlement, a broker would count a crash. The queue of a subscriber ends anyway.
-pub(super) fn close<D: Driver>(shared: &Arc<Shared<D>>) {
+pub(super) fn close_dropped<D: Driver>(shared: &Arc<Shared<D>>) {
     let Some(runtime) = shared.runtime().filter(|_| !shared.closed.initialized()) else { return };
     let (messages, has_served_loop) =
         shared.with(|state| (state.buffer.len() + state.batches.settling(), state.has_served_loop));
@@ -181,6 +177,3 @@ impl<D: Driver> Drop for Closing<D> {
         }
     }
 }
-
-
-

@@ -19,8 +19,6 @@ use crate::clock::after;
 use crate::error::Error;
 use crate::message::Message;
 
-
-
 /// The time for which a retry is kept after it was due, and a marker after its last use.
 pub(crate) const RETRY_MARKER_EXPIRY: Duration = Duration::from_hours(14 * 24);
 

@@ -5,9 +5,9 @@
 //! block. A consumer may hold its own lock while it calls the engine, but never the other way round.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -17,12 +17,12 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::read_ahead::Allowance;
 use super::buffer::Claim;
 use super::driver::Driver;
-use super::parallel_fetches::Parallel;
-use super::recovery::{Call, is_unreachable};
 use super::facts::RetryStore;
+use super::parallel_fetches::Parallel;
+use super::read_ahead::Allowance;
+use super::recovery::{Call, is_unreachable};
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
 use crate::codec::queue::is_dead_letter_queue;
@@ -30,10 +30,6 @@ use crate::error::warnings::WarningLimit;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
-
-
-
-
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -309,8 +305,6 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-// JOINED: The length of the leases of a source, which an operator can change while the source is open.
-
 /// The current length. Reading it takes no lock, because each delivery and each settlement needs it.
 pub(super) struct LeaseLength {
     /// `None` if the broker has no leases, which never changes.
@@ -344,6 +338,3 @@ impl LeaseLength {
         }
     }
 }
-
-
-

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::read_ahead::{Allowance, Pace};
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
@@ -10,15 +9,17 @@ use super::checks::CheckSchedule;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
 use super::parallel_fetches::Parallel;
+use super::priority_probe::{Custody, FEW, SortedQueue, Surplus};
+use super::read_ahead::{Allowance, Pace};
 use super::recovery::Recovery;
 use super::reply::Reply;
 use super::retry_marker::RetryMarker;
-use super::priority_probe::{Custody, FEW, SortedQueue, Surplus};
 use crate::error::Error;
-use crate::message::{RecentMessages, Message};
+use crate::message::{Message, RecentMessages};
 use crate::source::Prefetch;
 
-
+/// The number of first messages without a key after which their publisher has probably forgotten it.
+pub(super) const MOST_KEYLESS: u32 = 10;
 
 /// The facts about a started action that the driver does not need.
 pub(super) struct Pending {
@@ -311,11 +312,6 @@ impl<T> State<T> {
     }
 }
 
-// JOINED: Remembers what the last fetch has shown about the keys.
-
-/// The number of first messages without a key after which their publisher has probably forgotten it.
-pub(super) const MOST_KEYLESS: u32 = 10;
-
 #[derive(Default)]
 pub(super) struct KeyWatch {
     /// True after the warning about a retry that has lost its place.
@@ -340,6 +336,3 @@ impl KeyWatch {
         !has_key && self.keyless == MOST_KEYLESS
     }
 }
-
-
-

@@ -4,19 +4,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::checks::{Check, Findings};
 use super::delayed::Delay;
-use super::driver::{Action, Driver, CALL_LIMIT};
+use super::driver::{Action, CALL_LIMIT, Driver};
+use super::priority_probe::Custody;
+use super::recovery::{Call, is_unreachable};
 use super::reply::Reply;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
-use super::priority_probe::Custody;
 use crate::clock::{after, within};
-use super::checks::{Check, Findings};
-use super::recovery::{Call, is_unreachable};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::source::{Blockage, SourceState};
-
-
 
 /// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short
 /// leases, the limit is a quarter of a lease.
@@ -24,6 +22,8 @@ const MAX_BUFFERED: Duration = Duration::from_secs(10);
 
 /// After this time, a [surplus](Shared::return_surplus) in the buffer is requeued.
 const MAX_SURPLUS: Duration = Duration::from_secs(1);
+
+const OPERATION: &str = "check queue";
 
 /// Gives work to the sweep.
 impl<D: Driver> Shared<D> {
@@ -230,10 +230,6 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-// JOINED: Lets a driver look at its broker again, because permissions, settings and leaders change while a source is open.
-
-const OPERATION: &str = "check queue";
-
 impl<D: Driver> Shared<D> {
     /// Looks while the source opens.
     pub(super) async fn check_first(self: &Arc<Self>) -> Result<()> {
@@ -311,6 +307,3 @@ impl<D: Driver> Shared<D> {
         }
     }
 }
-
-
-

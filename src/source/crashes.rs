@@ -22,8 +22,6 @@ use std::time::Duration;
 use super::{Capabilities, Cause, Nack};
 use crate::error::Escaped;
 use crate::message::Message;
-use crate::source::Capabilities;
-
 
 const LOG: &str = "windlass::consumer::worker";
 
@@ -38,6 +36,21 @@ pub(crate) const MAX_DELIVERIES: u32 = 1_000;
 ///
 /// SQS and RabbitMQ cannot remove a single message from outside, but the next process is sure to receive it.
 const POISON_IDS: &str = "WINDLASS_POISON_IDS";
+
+/// The longest wait for other handlers before a suspect starts. They may hang.
+const CLEARING_LIMIT: Duration = Duration::from_secs(30);
+
+/// The time after which other messages start beside a suspect.
+const ALONE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Replaces both limits where deploys are the usual reason for a suspicion. It also bounds the sum of such isolations.
+const BRIEF_LIMIT: Duration = Duration::from_secs(10);
+
+/// The number of innocent suspects after which the weakest suspicion no longer isolates a message.
+const INNOCENTS: u32 = 32;
+
+/// The number of messages that are [set aside](set_aside_time) at once. Other replicas could handle them meanwhile.
+pub(crate) const MAX_SET_ASIDE: usize = 32;
 
 /// The deliveries of a message that the broker has taken back from this process after their start.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -212,23 +225,6 @@ pub(crate) fn announce(
     }
 }
 
-// JOINED: Decides which messages run alone, and for how long. Does no I/O.
-
-/// The longest wait for other handlers before a suspect starts. They may hang.
-const CLEARING_LIMIT: Duration = Duration::from_secs(30);
-
-/// The time after which other messages start beside a suspect.
-const ALONE_LIMIT: Duration = Duration::from_secs(60);
-
-/// Replaces both limits where deploys are the usual reason for a suspicion. It also bounds the sum of such isolations.
-const BRIEF_LIMIT: Duration = Duration::from_secs(10);
-
-/// The number of innocent suspects after which the weakest suspicion no longer isolates a message.
-const INNOCENTS: u32 = 32;
-
-/// The number of messages that are [set aside](set_aside_time) at once. Other replicas could handle them meanwhile.
-pub(crate) const MAX_SET_ASIDE: usize = 32;
-
 /// The reason to handle a message alone.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Suspicion {
@@ -343,6 +339,3 @@ pub(crate) fn set_aside_time(message: &Message, max_deliveries: u32) -> Duration
     let share = BuildHasherDefault::<DefaultHasher>::new().hash_one(seed) % 1_000;
     longest * share as u32 / 1_000
 }
-
-
-

@@ -4,38 +4,51 @@
 
 mod receives;
 
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
-use std::time::{Duration, UNIX_EPOCH, Instant};
-use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::collections::HashMap;
-use std::hash::BuildHasher;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
-use rustc_hash::FxBuildHasher;
 
 use self::receives::Receives;
 use super::{Delivery, DropGuard, Health, MessageSource, Nack, Prefetch, Receipt, engine_state, innermost};
-use crate::clock::{Clock, within, tracked, after};
-use crate::error::{Error, ErrorKind, Escaped, Result, Chain, catch_async};
-use crate::message::Message;
-use crate::error::warnings::{WarningLimit, limited_warn};
-use crate::source::{MessageSource, Health, Nack, Receipt};
 use crate::clock::backoff::Backoff;
-
-
+use crate::clock::{Clock, after, tracked, within};
+use crate::error::warnings::{WarningLimit, limited_warn};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
+use crate::message::Message;
 
 const LOG: &str = "windlass::source";
 
 /// The longest wait for the last replies and settlements before the source is closed. It leaves the larger part of a
 /// shutdown's limit to `close`.
 const SETTLING_LIMIT: Duration = Duration::from_secs(3);
+
+/// The time limit for a settlement that nobody awaits.
+const LIMIT: Duration = Duration::from_secs(30);
+
+const PAUSES: Backoff =
+    Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
+
+/// The number of returns in a row that are enough, if they have the same id, and if only their bodies are equal.
+const RETURNS_WITH_ID: u32 = 2;
+const RETURNS_WITHOUT_ID: u32 = 10;
+
+/// The attempt that shows a real count. Attempt 2 can come from a flag such as `redelivered`.
+const COUNTED_ATTEMPT: u32 = 3;
+
+/// The limit for remembered retries, which other consumers may receive.
+const MAX_RETRIES: usize = 10_000;
 
 /// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
 pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
@@ -250,14 +263,6 @@ impl Drop for Custom {
     }
 }
 
-// JOINED: Runs each settlement of a source to its end, even if its future is dropped.
-// JOINED:
-// JOINED: An engine settles in its own tasks, so `Drop` can requeue a message without awaiting the result. Most other sources return
-// JOINED: an `async` block, which does nothing unless it is polled.
-
-/// The time limit for a settlement that nobody awaits.
-const LIMIT: Duration = Duration::from_secs(30);
-
 type Settling = BoxFuture<'static, Vec<Result<()>>>;
 
 /// The settlements of one source that have not ended.
@@ -283,10 +288,7 @@ impl Settlements {
         Completing { settling: Some(self.track(settling).boxed()), owner: self.clone() }
     }
 
-    fn complete_one(
-        &self,
-        settling: BoxFuture<'static, Result<()>>,
-    ) -> BoxFuture<'static, Result<()>> {
+    fn complete_one(&self, settling: BoxFuture<'static, Result<()>>) -> BoxFuture<'static, Result<()>> {
         self.complete(settling.map(|result| vec![result]).boxed()).map(Result::from_iter).boxed()
     }
 
@@ -347,14 +349,6 @@ impl Drop for Completing {
         }
     }
 }
-
-
-
-
-// JOINED: Spaces out the calls of a `receive` that keeps failing, and logs its errors.
-
-const PAUSES: Backoff =
-    Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
 
 /// The transient errors of one source since its last message.
 struct Failures {
@@ -427,24 +421,6 @@ impl Failures {
     }
 }
 
-
-
-
-// JOINED: Notices a source whose retries do not raise the attempt. Does no I/O, and takes the time as an argument.
-// JOINED:
-// JOINED: Such a source may also give each delivery a new id, so the body identifies a message here. Different messages can have
-// JOINED: the same body, so one return proves nothing.
-
-/// The number of returns in a row that are enough, if they have the same id, and if only their bodies are equal.
-const RETURNS_WITH_ID: u32 = 2;
-const RETURNS_WITHOUT_ID: u32 = 10;
-
-/// The attempt that shows a real count. Attempt 2 can come from a flag such as `redelivered`.
-const COUNTED_ATTEMPT: u32 = 3;
-
-/// The limit for remembered retries, which other consumers may receive.
-const MAX_RETRIES: usize = 10_000;
-
 #[derive(Default)]
 struct AttemptCheck {
     is_decided: bool,
@@ -512,6 +488,3 @@ impl AttemptCheck {
         self.in_flight.remove(&receipt.number());
     }
 }
-
-
-

@@ -3,8 +3,6 @@ use std::time::{Duration, SystemTime};
 use super::Cause;
 use crate::message::{HeaderValue, Headers, Message};
 
-pub(crate) use log_dead_letter;
-
 const CAUSE: &str = "windlass-cause";
 const DETAIL: &str = "windlass-cause-detail";
 const KIND: &str = "windlass-cause-kind";
@@ -131,9 +129,6 @@ impl DeadLetter {
     }
 }
 
-
-// JOINED: The place to which the dead letters of a source go, and the line of the log that names it.
-
 /// The place to which a dead letter has gone, for the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -199,6 +194,7 @@ macro_rules! log_dead_letter {
         )
     }};
 }
+pub(crate) use log_dead_letter;
 
 #[cfg(test)]
 mod tests {
@@ -234,5 +230,3 @@ mod tests {
         assert_eq!((letter.attempts, letter.at), (1, SystemTime::UNIX_EPOCH));
     }
 }
-
-

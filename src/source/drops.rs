@@ -9,13 +9,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::retention::within_retention;
-use super::{Cause, Nack, SourceState, Receipt};
+use super::{Cause, Nack, Receipt, SourceState};
 use crate::clock::Clock;
 use crate::clock::backoff::Backoff;
 use crate::error::warnings::{WarningLimit, limited_warn};
 use crate::message::{Message, RecentMessages};
-
-
 
 const LOG: &str = "windlass::deliveries";
 
@@ -82,8 +80,6 @@ fn returns(message: &Message, source: &SourceState) -> Option<u32> {
     Some(if broker.retries_overtake { returns } else { returns.min(1) })
 }
 
-// JOINED: A token that reports a delivery which is dropped on its way through a wrapper.
-
 type Action = Box<dyn FnOnce() + Send>;
 
 /// Runs an action when its receipt is dropped, unless it was disarmed.
@@ -111,6 +107,3 @@ impl Drop for DropGuard {
         }
     }
 }
-
-
-

@@ -1,6 +1,5 @@
 //! The options of a source: how it reads its queue, and what becomes of its dead letters.
 
-use super::Risk;
 use crate::broker::Broker;
 use crate::codec::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 use crate::error::{Error, ErrorKind, Result};
@@ -276,12 +275,10 @@ impl SourceOptions {
     }
 }
 
-// JOINED: The risks of another program's queue, which a source can accept by name.
-
 /// A risk of a RabbitMQ queue that another program or an earlier release has declared.
 ///
 /// A [`Broker`](crate::Broker) warns once of each kind, unless the source
-/// [accepts it](super::SourceOptions::with_accepted_risk). See [Risks](crate::guide::reference::existing_queues#risks).
+/// [accepts it](SourceOptions::with_accepted_risk). See [Risks](crate::guide::reference::existing_queues#risks).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
@@ -303,6 +300,3 @@ pub enum Risk {
     /// delayed or reordered after each start.
     NoCrashMarker,
 }
-
-
-

@@ -8,13 +8,14 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::last_step::LastSteps;
-use super::{Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryInPlace, RetryLimits, Delivery, engine_state};
+use super::{
+    Capabilities, Delivery, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryLimits,
+   
+};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::Clock;
 use crate::error::Result;
 use crate::message::Message;
-
-
 
 /// The consumer group of a source that names none.
 const DEFAULT_GROUP: &str = "windlass";
@@ -152,11 +153,6 @@ pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     engine_state(source).map(|state| state.borrow().keys).unwrap_or_default()
 }
 
-// JOINED: Remembers a retry that waits in the process, so that it outlives its delivery.
-// JOINED:
-// JOINED: After a timeout, a lost connection or a requeue, the broker delivers the message as its first attempt again, so without
-// JOINED: this a message that always fails might never become a dead letter. `engine/retries.rs` passes it on to other processes.
-
 /// The next call for a message that has failed or is postponed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RetryInPlace {
@@ -184,6 +180,3 @@ impl RetryInPlace {
         Delivery { message: message.with_attempt(attempt), receipt }
     }
 }
-
-
-

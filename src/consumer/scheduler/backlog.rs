@@ -14,8 +14,6 @@ use crate::message::Message;
 use crate::source::crashes::Suspicion;
 use crate::source::{Cause, Nack};
 
-
-
 type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
@@ -369,8 +367,6 @@ fn failed_elsewhere(InFlight { key_text, message, place, .. }: &InFlight) -> Opt
     (message.attempt() > 1).then(|| Box::new(FailingKey::new(key_text.as_deref(), message, &cause, streak)))
 }
 
-// JOINED: Keeps the messages of a route that has reached its concurrency limit, so that they occupy no worker.
-
 /// The line of each route that has a limit.
 ///
 /// A message takes a turn of its route while it is ready or in a call. Messages wait in a line only while all turns are taken.
@@ -454,6 +450,3 @@ impl RouteQueues {
         taken
     }
 }
-
-
-

@@ -1,14 +1,19 @@
 //! Combines the rate limit of a consumer with the limits that it shares.
 
-use std::time::{Duration, Instant};
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use crate::broker::Permits;
-use crate::clock::{earliest, after};
-
+use crate::clock::{after, earliest};
 
 /// The time by which messages are received before the rate limit lets them start. It hides the distance to the broker.
 const LOOKAHEAD: Duration = Duration::from_millis(100);
+
+/// The longest lateness that following starts make up for. Timers are late by a millisecond or more.
+const SLACK: Duration = Duration::from_millis(50);
+
+/// The starts within this fraction of a period share an entry, which bounds the memory.
+const RESOLUTION: u32 = 1_024;
 
 #[derive(Default)]
 pub(in crate::consumer) struct Rates {
@@ -76,14 +81,6 @@ impl Rates {
         }
     }
 }
-
-// JOINED: Spaces the starts evenly, so that no period has more than the limit.
-
-/// The longest lateness that following starts make up for. Timers are late by a millisecond or more.
-const SLACK: Duration = Duration::from_millis(50);
-
-/// The starts within this fraction of a period share an entry, which bounds the memory.
-const RESOLUTION: u32 = 1_024;
 
 /// At most `calls` in each `period`. Neither is zero.
 #[derive(Clone, Copy, PartialEq)]
@@ -182,9 +179,6 @@ impl Rate {
         self.last_due = self.last_due.and_then(|last| last.checked_sub(self.spacing()));
     }
 }
-
-
-
 
 #[cfg(test)]
 mod tests {

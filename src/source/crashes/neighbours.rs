@@ -15,8 +15,6 @@ use tokio::sync::Notify;
 use super::{CLEARING_LIMIT, Suspicion};
 use crate::clock::{Clock, within};
 
-
-
 #[derive(Default)]
 struct Group {
     state: Mutex<State>,
