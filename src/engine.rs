@@ -12,8 +12,9 @@
 //! The built-in brokers implement the same traits. Test yours with `conformance_tests!`, from the feature `conformance`.
 //! [Writing a driver](crate::guide::reference::writing_a_driver) has a complete example.
 
-// `fetch`, `settle`, `sweep`, `check` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
-// as an argument.
+// `driver.rs`, `facts.rs` and `checks.rs` have the contract. `shared.rs` has the lock, and `state.rs` what it protects.
+// `receive.rs`, `fetch.rs`, `settle.rs`, `retries.rs`, `sweep.rs`, `release.rs` and `keys.rs` add the operations to
+// `Shared`. The other files are mostly parts of the state, which do no I/O and take the time as an argument.
 
 mod batches;
 mod budget;
@@ -99,11 +100,12 @@ impl<D: Driver> Engine<D> {
         Self(Shared::new(driver, clock))
     }
 
-    /// Creates a source like [`new`](Self::new), and lets its driver [check](Driver::check) at the broker for the first time.
+    /// Creates a source like [`new`](Self::new), and runs the first [check](Driver::check) if the driver [needs
+    /// checks](SourceFacts::needs_checks).
     ///
     /// # Errors
     ///
-    /// The error of that look.
+    /// The error of that check.
     pub async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
         let engine = Self::new(driver, clock);
         engine.0.check_first().await?;
@@ -153,8 +155,8 @@ impl<D: Driver> MessageSource for Engine<D> {
         }
         self.0.with(|state| {
             state.budget.limits = limits;
-            state.has_served_loop |= limits.reader.is_loop;
-            self.0.publish(state);
+            state.has_served_stream |= limits.reader.is_stream;
+            self.0.update_watched(state);
         });
         true
     }
@@ -180,7 +182,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
-        self.0.check_place(&receipt, &nack);
+        self.0.warn_of_reordering(&receipt, &nack);
         Box::pin(self.0.settle("nack", &[receipt], &nack.into()).map(first_error))
     }
 

@@ -1,4 +1,10 @@
-//! The settings that consumers and streams have, their checks, and the start.
+//! The builders [`QueueConsumer`] and [`BatchConsumer`], and the [`Settings`] that they collect.
+//!
+//! The macro `setters!` gives both builders the setters that they share. `Settings::start` validates the settings, turns
+//! them into the scheduler's [`Rules`], and spawns the supervisor. A stream gets its rules from the same code.
+//!
+//! A new option needs a field in `Settings`, a setter, and a check in `Settings::check` if it can be invalid.
+//! `builder/tests.rs` compares the defaults with the manual.
 
 #[cfg(test)]
 mod tests;
@@ -15,9 +21,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::call::Caller;
-use super::control::{Control, LOG, Program};
+use super::control::{Control, LOG, UserConfig};
 use super::controlled_clock;
-use super::erased_handler::{Callee, OneByOne, Together};
+use super::erased_handler::{BatchAdapter, ErasedHandler, SingleAdapter};
 use super::event::ConsumerEvent;
 use super::handle::{ConsumerHandle, check_concurrency, check_rate_limit, invalid};
 use super::keys::KeyOf;
@@ -54,8 +60,7 @@ const LONGEST_BATCH_WAIT: Duration = Duration::from_secs(10 * 60);
 
 const START: &str = "start consumer";
 
-/// Implements them for a builder with the fields `settings` and `decoder`. Its module imports the types of their
-/// arguments.
+/// Implements the shared setters for a builder with the fields `settings` and `decoder`.
 ///
 /// The blocks have no bounds on the handler, so that a wrong one causes one error, and not one for each method.
 macro_rules! setters {
@@ -337,7 +342,7 @@ macro_rules! setters {
 pub struct QueueConsumer<H, T, O = ()> {
     decoder: Decoder<T>,
     settings: Settings,
-    handler: Box<dyn Callee>,
+    handler: Box<dyn ErasedHandler>,
     types: PhantomData<fn() -> (H, O)>,
 }
 
@@ -371,7 +376,12 @@ impl<H: Handler<T, Output = O>, T: Send + 'static, O> QueueConsumer<H, T, O> {
         let (name, routes, breakers) =
             (handler.handler_name().into(), handler.routes(), handler.circuit_breakers());
         let settings = Settings { routes, breakers, ..Settings::new(source, name) };
-        Self { handler: Box::new(OneByOne(handler, decoder.clone())), decoder, settings, types: PhantomData }
+        Self {
+            handler: Box::new(SingleAdapter(handler, decoder.clone())),
+            decoder,
+            settings,
+            types: PhantomData,
+        }
     }
 }
 
@@ -502,7 +512,7 @@ impl<H, T, O> fmt::Debug for QueueConsumer<H, T, O> {
 pub struct BatchConsumer<H, T> {
     decoder: Decoder<T>,
     settings: Settings,
-    handler: Box<dyn Callee>,
+    handler: Box<dyn ErasedHandler>,
     types: PhantomData<H>,
 }
 
@@ -532,7 +542,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
 
     fn with_decoder(source: Arc<dyn MessageSource>, decoder: Decoder<T>, handler: H) -> Self {
         let name = handler.batch_handler_name().into();
-        let handler = Box::new(Together(handler, decoder.clone()));
+        let handler = Box::new(BatchAdapter(handler, decoder.clone()));
         Self { decoder, settings: Settings::new(source, name), handler, types: PhantomData }
             .max_batch_size(100)
             .max_batch_wait(Duration::from_millis(100))
@@ -595,10 +605,12 @@ impl<H, T> fmt::Debug for BatchConsumer<H, T> {
     }
 }
 
+/// The options of a consumer or a stream, without the user's types. Setters cannot fail, so nothing is validated before
+/// the start.
 pub(super) struct Settings {
     source: Arc<dyn MessageSource>,
     /// True for a stream.
-    is_loop: bool,
+    is_stream: bool,
     handler_name: Arc<str>,
     /// The circuit breakers inside of the handler.
     breakers: Vec<CircuitBreaker>,
@@ -633,7 +645,7 @@ impl Settings {
     fn new(source: Arc<dyn MessageSource>, handler_name: Arc<str>) -> Self {
         Self {
             source,
-            is_loop: false,
+            is_stream: false,
             handler_name,
             breakers: Vec::new(),
             routes: None,
@@ -661,18 +673,19 @@ impl Settings {
     }
 
     /// Returns the settings of a stream, with the prefetch limits that the program has given to its source.
-    pub(super) fn for_loop(source: Arc<dyn MessageSource>) -> Self {
+    pub(super) fn for_stream(source: Arc<dyn MessageSource>) -> Self {
         let Prefetch { messages, bytes, of_single_consumer, .. } = SourceState::of(&*source).prefetch;
         let messages = of_single_consumer.or(Some(messages).filter(|messages| *messages < usize::MAX));
         Self {
-            is_loop: true,
+            is_stream: true,
             max_prefetch: messages.unwrap_or(Prefetch::DEFAULT_MAX),
             max_prefetch_bytes: bytes,
             ..Self::new(source, "".into())
         }
     }
 
-    /// Tells the source who reads it. Returns the state for that reader, and its function for keys.
+    /// Tells the source who reads it, and sets its prefetch. Returns the shared state for that reader, and its key
+    /// function.
     pub(super) fn connect(mut self) -> (Arc<Control>, Option<KeyOf>) {
         let source = SourceState::of(&*self.source);
         if source.keys.is_left_to_consumer {
@@ -680,22 +693,22 @@ impl Settings {
         }
         let mut rules = self.rules(&source);
         describe(&*self.source, |state| {
-            state.handler_name = (!self.is_loop).then(|| Arc::clone(&self.handler_name));
+            state.handler_name = (!self.is_stream).then(|| Arc::clone(&self.handler_name));
         });
         tell_engine(&*self.source, rules.reader);
         // A stream without keys holds no backlog, so the limits of its program stay as they are.
-        let sets_limits = !self.is_loop || rules.order != Order::None;
+        let sets_limits = !self.is_stream || rules.order != Order::None;
         if sets_limits && !self.source.set_prefetch(rules.prefetch(0)) {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by.take());
         let Self { source, handler_name, routes, retry_policy, readiness, breakers, on_event, .. } = self;
-        let program = Program { source, handler_name, routes, retry_policy, readiness, breakers, on_event };
-        (Control::new(program, rules), key_of)
+        let config = UserConfig { source, handler_name, routes, retry_policy, readiness, breakers, on_event };
+        (Control::new(config, rules), key_of)
     }
 
     /// Starts a consumer.
-    fn start(mut self, handler: Box<dyn Callee>) -> Result<ConsumerHandle> {
+    fn start(mut self, handler: Box<dyn ErasedHandler>) -> Result<ConsumerHandle> {
         self.check()?;
         self.source = adapt(self.source);
         self.breakers.extend(self.circuit_breaker.clone());
@@ -798,16 +811,16 @@ impl Settings {
             },
             retry_limits: source.retry_limits,
             reader: Reader {
-                is_loop: self.is_loop,
-                // A loop has no `timeout`, so only the broker can end its hold on a message.
-                keeps_deliveries: !self.is_loop,
+                is_stream: self.is_stream,
+                // A stream's loop has no `timeout`, so only the broker can end its hold on a message.
+                keeps_deliveries: !self.is_stream,
                 call_timeout: self.timeouts().max(),
                 counts_crashes: self.limits_deliveries,
                 is_ordered_by_key: matches!(self.ordered_by, Some(KeyOf::Own)),
                 retries_in_place: self.ordered_by.is_some(),
                 is_behind_wrapper: false,
             },
-            is_sequential: self.is_loop && source.has_order(),
+            is_sequential: self.is_stream && source.has_order(),
             per_key,
             is_partitioned: capabilities.partitioned,
             has_exact_attempts: capabilities.exact_attempts,
@@ -858,12 +871,12 @@ fn log_start(control: &Control) {
 #[cfg(feature = "crash-test")]
 fn attach_probe(
     control: &Arc<Control>,
-    handler: Box<dyn Callee>,
+    handler: Box<dyn ErasedHandler>,
     key_of: Option<KeyOf>,
-    has_one_turn_per_key: bool,
-) -> (Box<dyn Callee>, Option<KeyOf>) {
+    has_one_slot_per_key: bool,
+) -> (Box<dyn ErasedHandler>, Option<KeyOf>) {
     let Some(probe) = probe::current() else { return (handler, key_of) };
-    let is_ordered = has_one_turn_per_key && key_of.is_some();
+    let is_ordered = has_one_slot_per_key && key_of.is_some();
     let queue = &*control.queue;
     probe.note_consumer(queue, is_ordered, ProbedConsumer(Arc::downgrade(control)));
     let key_of = match key_of {

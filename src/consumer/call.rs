@@ -1,4 +1,7 @@
-//! Calls the handler for a message or a batch, within the user's limits.
+//! Calls the handler for a message or a batch, within its circuit breaker, timeout and tracing span.
+//!
+//! A worker calls [`Caller::handle`] without the consumer's lock, between `lifecycle::start` and `lifecycle::end`. It
+//! leaves a verdict on each message, and settles none: `settle.rs` does that.
 
 use std::future::poll_fn;
 use std::iter::repeat_n;
@@ -13,7 +16,7 @@ use tracing::Span;
 use tracing::field::{Empty, display};
 
 use super::control::Control;
-use super::erased_handler::{Callee, Results};
+use super::erased_handler::{ErasedHandler, Results};
 use super::in_flight::{Batch, InFlight};
 use super::lifecycle::{self, LOG};
 use super::on_result::{OnResult, Output, default_on_error};
@@ -35,7 +38,7 @@ struct Ended {
 /// The handler, with the user's rules around it.
 pub(super) struct Caller {
     pub(super) control: Arc<Control>,
-    pub(super) handler: Box<dyn Callee>,
+    pub(super) handler: Box<dyn ErasedHandler>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) on_result: Option<OnResult>,
 }
@@ -104,7 +107,7 @@ impl Caller {
         contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));
     }
 
-    /// Decodes and calls within the circuit breaker and the time limit. Adds a result for each context.
+    /// Decodes and calls within the circuit breaker and the timeout. Adds a result for each context.
     async fn call(&self, contexts: &mut Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
         let (Control { clock, shutdown, rules, .. }, count) = (&*self.control, contexts.len());
         // A retry of several messages counts like a first attempt, or one failed batch could become hundreds of calls.
@@ -127,17 +130,17 @@ impl Caller {
             only.is_handled &= first.is_handled();
         }
         // A message that a router has ignored says nothing about the service.
-        let telling = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
+        let relevant = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
         if let Some(admitted) = admitted
-            && let Some(telling) =
-                telling.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))
+            && let Some(relevant) =
+                relevant.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))
         {
-            admitted.finish(&telling.result);
+            admitted.finish(&relevant.result);
         }
     }
 
-    /// Replaces an ack or a dead letter with a requeue. A handler that stops at its token can return any result, so only
-    /// another call shows whether the work is done.
+    /// Replaces an ack or a dead letter with a requeue, after the call was cancelled. A handler that stops at its
+    /// cancellation token can return any result, so only another call shows whether the work is done.
     #[cold]
     fn keep_message(&self, verdict: &mut Verdict) {
         if verdict.returning().is_none() {
@@ -152,6 +155,7 @@ impl Caller {
             && self.control.shutdown.is_cancelled()
     }
 
+    /// Returns the verdict for a result. `first_failed` is the first failed message of the batch, whose jitter all share.
     fn decide(
         &self,
         in_flight: &InFlight,

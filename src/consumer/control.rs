@@ -1,4 +1,8 @@
-//! Shares the scheduler among the tasks of a consumer or a stream, and wakes those for which its answer has changed.
+//! The state that the tasks of a consumer or a stream share, with its lock and its wake-ups.
+//!
+//! Change the [`State`] through [`Control::update`]. After each change, that lets the scheduler advance, and wakes the
+//! tasks that can now go on: workers through `idle` and `receivers`, and all others through the [`View`]. A task that
+//! waits for a new condition needs a field in the view, or nothing wakes it.
 //!
 //! # Locks
 //!
@@ -15,8 +19,8 @@ use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::event::ConsumerEvent;
-use super::in_flight::{InFlight, Notes, RouteTurn, SpareBoxes};
-use super::late_successes::Successes;
+use super::in_flight::{BoxPool, InFlight, Notes, RouteSlot};
+use super::late_successes::LateSuccesses;
 use super::log::ResultLog;
 use super::progress::Progress;
 use super::running::{Running, RunningCall};
@@ -36,6 +40,7 @@ use crate::source::{Capabilities, Keeper, MessageSource, Settlement, SourceState
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";
 
+/// The shared part of one consumer or stream: its fixed configuration, and its [`State`].
 pub(super) struct Control {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) capabilities: Capabilities,
@@ -58,7 +63,7 @@ pub(super) struct Control {
     /// Drops the handlers that still run after that.
     pub(super) interrupt: CancellationToken,
     pub(super) log: ResultLog,
-    pub(super) spare_boxes: SpareBoxes,
+    pub(super) box_pool: BoxPool,
     pub(super) warnings: WarningLimits,
     /// Workers contend for it, and then the lock of the standard library is faster than that of parking_lot.
     state: Mutex<State>,
@@ -71,7 +76,7 @@ pub(super) struct Control {
 }
 
 /// The parts of a [`Control`] that the program provides.
-pub(super) struct Program {
+pub(super) struct UserConfig {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) handler_name: Arc<str>,
     pub(super) routes: Option<Arc<Routes>>,
@@ -89,27 +94,32 @@ pub(super) struct WarningLimits {
     pub(super) on_event_panics: WarningLimit,
     pub(super) worker_panics: WarningLimit,
     pub(super) cancelled_calls: WarningLimit,
-    pub(super) lost_places: WarningLimit,
+    pub(super) reordering_warnings: WarningLimit,
     pub(super) blocked_partitions: WarningLimit,
     pub(super) failed_releases: WarningLimit,
     pub(super) shared_limit_errors: WarningLimit,
 }
 
+/// All that the consumer's lock protects.
 pub(super) struct State {
+    /// Owns the messages that wait, and decides which one starts.
     pub(super) scheduler: Scheduler,
+    /// Owns the receipts of unsettled messages, and renews their leases.
     pub(super) keeper: Keeper,
     pub(super) running: Running,
     /// The record of the last call, whose memory the next one can use.
     pub(super) last_record: Option<Arc<Record>>,
+    /// What this process knows about earlier deliveries of recent messages.
     pub(super) notes: RecentMessages<Notes>,
-    pub(super) successes: Successes,
-    /// The messages whose acks wait for each other, oldest first. A free worker sends them.
+    pub(super) late_successes: LateSuccesses,
+    /// The messages whose acks are gathered into one batch, oldest first. A free worker sends them.
     pub(super) acks: Vec<Box<InFlight>>,
     /// The number of workers that have nothing to do.
     pub(super) idle: usize,
     /// The tasks of the workers, in which handlers run.
     pub(super) worker_tasks: FxHashSet<task::Id>,
     pub(super) stats: Stats,
+    /// `Some` once the consumer has stopped.
     pub(super) report: Option<ShutdownReport>,
     pub(super) stalls: StallDetector,
     /// The queue of another consumer or stream, while this one waits for its suspect.
@@ -130,13 +140,15 @@ impl State {
     }
 }
 
-/// The part of the state for which tasks other than workers wait.
+/// A summary of the state, for which the tasks beside the workers [wait](Control::until). Each change of it wakes them
+/// all.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct View {
     pub(super) status: Status,
     pub(super) concurrency: usize,
     /// The number of tasks that workers need, also for calls that have freed theirs.
     pub(super) worker_tasks: usize,
+    /// The next time at which the scheduler or the stall detector needs an update, even if nothing happens.
     pub(super) deadline: Option<Instant>,
     pub(super) is_releasing: bool,
     pub(super) may_release: bool,
@@ -150,9 +162,10 @@ pub(super) struct View {
     pub(super) idle_since: Option<Instant>,
 }
 
-/// The tasks that a change can concern.
+/// The tasks that may have to be woken after a change. A scope that is too narrow loses a wake-up.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Reach {
+pub(super) enum WakeScope {
+    /// The change cannot let any other task go on.
     Nobody,
     /// A worker has gone from one call straight to the next. In a [plain](Scheduler::is_plain) scheduler, the view stays the same.
     NextCall,
@@ -174,8 +187,8 @@ impl Owner for Control {
 }
 
 impl Control {
-    pub(super) fn new(program: Program, rules: Rules) -> Arc<Self> {
-        let Program { source, handler_name, routes, retry_policy, readiness, breakers, on_event } = program;
+    pub(super) fn new(config: UserConfig, rules: Rules) -> Arc<Self> {
+        let UserConfig { source, handler_name, routes, retry_policy, readiness, breakers, on_event } = config;
         let view = View {
             status: Status::Running,
             concurrency: rules.concurrency,
@@ -195,7 +208,7 @@ impl Control {
             running: Running::default(),
             last_record: None,
             notes: RecentMessages::default(),
-            successes: Successes::default(),
+            late_successes: LateSuccesses::default(),
             acks: Vec::new(),
             idle: 0,
             worker_tasks: FxHashSet::default(),
@@ -217,7 +230,7 @@ impl Control {
             shutdown: CancellationToken::new(),
             interrupt: CancellationToken::new(),
             log: ResultLog::new(&*source),
-            spare_boxes: SpareBoxes::default(),
+            box_pool: BoxPool::default(),
             warnings: WarningLimits::default(),
             handler_name,
             routes,
@@ -263,7 +276,7 @@ impl Control {
             broker: self.capabilities,
             poison_ids: &self.poison_ids,
             is_ready: self.is_ready(),
-            is_route_full: in_flight.place.route_turn == RouteTurn::Refused,
+            is_route_full: in_flight.place.route_slot == RouteSlot::Refused,
             circuit: match self.circuit_opens_until() {
                 None => CircuitState::Closed,
                 Some(until) if until > self.clock.now() => CircuitState::Open,
@@ -278,21 +291,21 @@ impl Control {
 
     /// Runs `change` with the current time, and wakes the tasks that it concerns.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
-        self.update_within(change, |_| Reach::All).0
+        self.update_within(change, |_| WakeScope::All).0
     }
 
-    /// Like [`update`](Self::update), for a change whose result shows its `reach`. Also returns true if it has woken a worker,
-    /// and no further one is idle.
+    /// Like [`update`](Self::update), with a `scope` that follows from the result of the change. Also returns true if it
+    /// has woken a worker, and no further one is idle.
     pub(super) fn update_within<R>(
         &self,
         change: impl FnOnce(&mut State, Instant) -> R,
-        reach: impl FnOnce(&R) -> Reach,
+        scope: impl FnOnce(&R) -> WakeScope,
     ) -> (R, bool) {
         let (mut state, now) = self.lock();
         let result = change(&mut state, now);
-        let has_woken_last = match reach(&result) {
-            Reach::Nobody => false,
-            reach => self.follow_change(state, reach, now),
+        let has_woken_last = match scope(&result) {
+            WakeScope::Nobody => false,
+            scope => self.follow_change(state, scope, now),
         };
         (result, has_woken_last)
     }
@@ -312,7 +325,7 @@ impl Control {
     /// Takes the steps that follow from a change, and wakes the tasks that it concerns.
     ///
     /// One worker is enough, because its next step is an update, too, and wakes another one.
-    fn follow_change(&self, mut guard: MutexGuard<'_, State>, reach: Reach, now: Instant) -> bool {
+    fn follow_change(&self, mut guard: MutexGuard<'_, State>, scope: WakeScope, now: Instant) -> bool {
         let State { scheduler, keeper, acks, idle, view, .. } = &mut *guard;
         scheduler.advance(now);
         let may_start = scheduler.may_start(now);
@@ -325,7 +338,7 @@ impl Control {
             idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping());
         let needs_receiver = idle == 0 && receiving > 0 && has_work;
         let keeps_view =
-            reach == Reach::NextCall && matches!(view.status, Status::Running) && scheduler.is_plain();
+            scope == WakeScope::NextCall && matches!(view.status, Status::Running) && scheduler.is_plain();
         let has_changed = !keeps_view && self.renew_view(&mut guard, now);
 
         // Waking another thread takes longer than all of the above.
@@ -421,21 +434,21 @@ impl Control {
     /// Returns the progress after an update at `now`.
     pub(super) fn progress_at(&self, now: Instant) -> Progress {
         let source = SourceState::of(&*self.source);
-        self.read(|state| self.judge(state, &source, now, StallDetector::progress))
+        self.read(|state| self.ask_stall_detector(state, &source, now, StallDetector::progress))
     }
 
-    /// Leaves out the checks for a stall until the next update, or until the time alone can change the progress.
-    pub(super) fn rest_checks(&self, now: Instant) {
+    /// Skips the stall checks until the next update, or until the time alone can change the progress.
+    pub(super) fn skip_stall_checks(&self, now: Instant) {
         let source = SourceState::of(&*self.source);
-        // Not an update, which would end the rest.
+        // Not an update, which would resume the checks.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = self.judge(&state, &source, now, StallDetector::next_change);
-        state.stalls.rest(until);
+        let until = self.ask_stall_detector(&state, &source, now, StallDetector::next_change);
+        state.stalls.skip(until);
         state.view.deadline = earliest(state.scheduler.deadline(now), state.stalls.next_check());
     }
 
-    /// Asks the stall detector a `question` about the current situation.
-    fn judge<R>(
+    /// Calls a method of the stall detector with the current situation.
+    fn ask_stall_detector<R>(
         &self,
         state: &State,
         source: &SourceState,

@@ -1,4 +1,5 @@
-//! Shows the calls of a consumer to its controlled clock. Consumers on other clocks pay nothing for it.
+//! Registers the handler calls of a consumer with the [`ControlledClock`] of a test, so that the clock can name a call or
+//! a shutdown that waits for it. Consumers on other clocks pay nothing for it.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -7,7 +8,7 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 
 use super::control::Control;
-use super::erased_handler::{Callee, Failures, Results};
+use super::erased_handler::{ErasedHandler, Failures, Results};
 use super::in_flight::Batch;
 use super::running::RunningCall;
 use super::status::Status;
@@ -16,9 +17,9 @@ use crate::handler::{Context, HandlerError};
 use crate::message::Message;
 
 /// Wraps the handler, if the consumer has a controlled clock.
-pub(super) fn attach(control: &Arc<Control>, handler: Box<dyn Callee>) -> Box<dyn Callee> {
+pub(super) fn attach(control: &Arc<Control>, handler: Box<dyn ErasedHandler>) -> Box<dyn ErasedHandler> {
     let Some(clock) = control.clock.controlled() else { return handler };
-    Box::new(Clocked { clock: clock.clone(), control: Arc::downgrade(control), handler })
+    Box::new(ClockedHandler { clock: clock.clone(), control: Arc::downgrade(control), handler })
 }
 
 /// Lets a controlled clock explain a shutdown that waits for it. Never returns.
@@ -35,13 +36,14 @@ pub(super) fn watch_shutdown(control: &Control) -> Pin<Box<dyn Future<Output = (
     })
 }
 
-struct Clocked {
+/// A handler whose calls run through the controlled clock.
+struct ClockedHandler {
     clock: ControlledClock,
     control: Weak<Control>,
-    handler: Box<dyn Callee>,
+    handler: Box<dyn ErasedHandler>,
 }
 
-impl Callee for Clocked {
+impl ErasedHandler for ClockedHandler {
     fn call<'a>(
         &'a self,
         contexts: &'a mut Batch<Context>,

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
-use super::stream::{Buffer, Feed, Started};
+use super::stream::{ReceiveBuffer, Started, StreamState};
 use crate::codec::Codec;
 use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{BoxError, Result};
@@ -28,7 +28,7 @@ use crate::message::Message;
 use crate::source::{MessageSource, Nack, ReceiveGuard, Settlement, adapt_for_stream};
 
 /// The pause after a rejected message of a dead-letter queue. It stays in that queue, and comes back at once.
-const PAUSE: Duration = Duration::from_millis(100);
+const REJECTION_PAUSE: Duration = Duration::from_millis(100);
 
 impl dyn MessageSource {
     /// Returns the messages of this source as a stream.
@@ -142,18 +142,18 @@ pub type Payloads<T> = BoxStream<'static, Result<(T, StreamDelivery)>>;
 
 /// A message of a [`Deliveries`](Deliveries) stream.
 ///
-/// If it is dropped without a settlement, as when a loop ends with `?`, the message is requeued. One that has returned before is
+/// If it is dropped without a settlement, as when a stream's loop ends with `?`, the message is requeued. One that has returned before is
 /// [postponed](crate::guide::reference::streams#dropped-deliveries) instead, so that the loop gets past it.
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
     /// `None` once the settlement has started, which consumes the delivery.
     started: Option<Started>,
-    feed: Arc<Feed>,
+    stream: Arc<StreamState>,
 }
 
 impl StreamDelivery {
-    fn new(started: Started, feed: Arc<Feed>) -> Self {
-        Self { started: Some(started), feed }
+    fn new(started: Started, stream: Arc<StreamState>) -> Self {
+        Self { started: Some(started), stream }
     }
 
     /// Returns the message.
@@ -162,7 +162,7 @@ impl StreamDelivery {
     }
 
     pub(crate) fn queue(&self) -> &str {
-        self.feed.source().queue_name()
+        self.stream.source().queue_name()
     }
 
     /// Returns true for a retry, and for a message that was delivered before. See [`Message::redelivered`].
@@ -176,7 +176,7 @@ impl StreamDelivery {
     /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
     /// The value in `Ok` must be [`Done`], as `()` is.
     ///
-    /// **This does not wait for the broker's confirmation**, so that a loop needs no round trip for each message. Dropping the
+    /// **This does not wait for the broker's confirmation**, so that a stream's loop needs no round trip for each message. Dropping the
     /// stream waits for it instead, for up to 10 s. If your next step depends on the confirmation, call [`ack`](Self::ack) or
     /// [`nack`](Self::nack). On a current-thread runtime, a drop cannot wait, so `settle` does.
     ///
@@ -203,21 +203,21 @@ impl StreamDelivery {
     /// # Errors
     ///
     /// Like [`MessageSource::nack`](crate::MessageSource::nack), but a failure that shows only later is just logged. The
-    /// message is then delivered again, so a loop can go on.
+    /// message is then delivered again, so a stream's loop can go on.
     pub fn settle<T: Done, E: Into<BoxError> + 'static>(
         mut self,
         result: Result<T, E>,
         policy: &RetryPolicy,
     ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
-        self.feed.check_policy(policy);
+        self.stream.check_policy(policy);
         let result = result.map(drop).map_err(HandlerError::from_owned);
         let settlement = self.started.as_mut().map_or(Settlement::Ack, |started| {
-            self.feed.decide_result(started, &result, policy);
+            self.stream.decide_result(started, &result, policy);
             started.settlement().clone()
         });
         async move {
-            match self.started.take_if(|started| self.feed.may_go_on(started)) {
-                Some(started) => self.feed.settle_in_background(started).await?,
+            match self.started.take_if(|started| self.stream.may_go_on(started)) {
+                Some(started) => self.stream.settle_in_background(started).await?,
                 None => self.finish().await?,
             }
             Ok(settlement)
@@ -255,26 +255,26 @@ impl StreamDelivery {
     /// Like [`MessageSource::extend`](crate::MessageSource::extend).
     pub async fn extend(&self) -> Result<()> {
         let Some(started) = &self.started else { return Ok(()) };
-        self.feed.extend(started).await
+        self.stream.extend(started).await
     }
 
     async fn choose(mut self, settlement: Settlement) -> Result<()> {
         if let Some(started) = &mut self.started {
-            self.feed.decide_choice(started, settlement);
+            self.stream.decide_choice(started, settlement);
         }
         self.finish().await
     }
 
     async fn finish(&mut self) -> Result<()> {
         let Some(started) = self.started.take() else { return Ok(()) };
-        self.feed.settle(started).await
+        self.stream.settle(started).await
     }
 }
 
 impl Drop for StreamDelivery {
     fn drop(&mut self) {
         if let Some(started) = self.started.take() {
-            self.feed.drop_delivery(started);
+            self.stream.drop_delivery(started);
         }
     }
 }
@@ -285,48 +285,50 @@ impl fmt::Debug for StreamDelivery {
     }
 }
 
+/// The state of a stream between two polls. It decodes the next message, and itself settles those that the program cannot
+/// handle.
 struct Receiver {
-    feed: Arc<Feed>,
-    buffer: Buffer,
+    stream: Arc<StreamState>,
+    buffer: ReceiveBuffer,
     _receiving: Option<ReceiveGuard>,
 }
 
 impl Receiver {
     fn new(source: Arc<dyn MessageSource>) -> Self {
         let (source, receiving) = adapt_for_stream(source);
-        Self { feed: Feed::new(source), buffer: Buffer::default(), _receiving: receiving }
+        Self { stream: StreamState::new(source), buffer: ReceiveBuffer::default(), _receiving: receiving }
     }
 
     /// Returns the next message that can be decoded, or an error that is not transient.
     async fn next<T: 'static>(&mut self, decoder: &Decoder<T>) -> Result<(T, StreamDelivery)> {
         loop {
-            let mut started = self.feed.next(&mut self.buffer).await?;
+            let mut started = self.stream.next(&mut self.buffer).await?;
             if !started.is_refused() {
                 let decoded = match decoder.check_kind(started.message(), || self.sighting()) {
                     Ok(()) => decoder.decode(started.message()).await,
                     Err(unknown) => Err(unknown),
                 };
                 let error = match decoded {
-                    Ok(_) if decoder.may_wait() && self.feed.has_expired(&started) => HandlerError::Expired,
+                    Ok(_) if decoder.may_wait() && self.stream.has_expired(&started) => HandlerError::Expired,
                     Ok(payload) => {
-                        return Ok((payload, StreamDelivery::new(started, Arc::clone(&self.feed))));
+                        return Ok((payload, StreamDelivery::new(started, Arc::clone(&self.stream))));
                     }
                     Err(error) => error,
                 };
                 // The loop never sees this message, so it gets the default retries.
-                self.feed.decide_result(&mut started, &Err(error), &RetryPolicy::default());
+                self.stream.decide_result(&mut started, &Err(error), &RetryPolicy::default());
             }
-            // The feed logs a failure, and the message then arrives again. The box keeps this future small.
-            let _ = Box::pin(self.feed.settle_in_background(started)).await;
-            let source = self.feed.source();
+            // The stream logs a failure, and the message then arrives again. The box keeps this future small.
+            let _ = Box::pin(self.stream.settle_in_background(started)).await;
+            let source = self.stream.source();
             if is_dead_letter_queue(source.queue_name()) {
-                source.clock().sleep(PAUSE).await;
+                source.clock().sleep(REJECTION_PAUSE).await;
             }
         }
     }
 
     fn sighting(&self) -> Sighting<'_> {
-        let source = self.feed.source();
+        let source = self.stream.source();
         Sighting {
             queue: source.queue_name(),
             now: source.clock().now(),
@@ -337,6 +339,6 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.feed.end();
+        self.stream.end();
     }
 }

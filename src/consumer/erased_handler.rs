@@ -1,4 +1,4 @@
-//! The only code that depends on the user's types: decoding, and the call itself.
+//! Hides the types of the user's handler and payload behind [`ErasedHandler`], which decodes and then calls the handler.
 //!
 //! The user's crate compiles this file again for each handler, so it leaves all other work to its caller.
 
@@ -12,7 +12,7 @@ use super::in_flight::Batch;
 use super::on_result::Output;
 use crate::handler::{BatchContext, BatchHandler, BatchResult, Context, Decoder, Handler, HandlerError};
 
-/// The errors of the messages that have no payload, each with its place in the call.
+/// The errors of the messages that could not be decoded, each with its index in the call, in ascending order.
 pub(super) type Failures = Vec<(usize, HandlerError)>;
 
 /// The results for the messages that have a payload.
@@ -23,7 +23,7 @@ pub(super) enum Results {
 }
 
 /// A handler of single messages or of batches, with its codec.
-pub(super) trait Callee: Send + Sync {
+pub(super) trait ErasedHandler: Send + Sync {
     /// Decodes at least one message, and calls the handler with the payloads.
     ///
     /// The messages without one go into `failures` before the handler starts, so that neither its panic nor its timeout affects them.
@@ -34,9 +34,10 @@ pub(super) trait Callee: Send + Sync {
     ) -> BoxFuture<'a, Result<Results, HandlerError>>;
 }
 
-pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decoder<T>);
+/// A handler of single messages, and the decoder of its payloads.
+pub(super) struct SingleAdapter<H, T>(pub(super) H, pub(super) Decoder<T>);
 
-impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
+impl<H: Handler<T>, T: Send + 'static> ErasedHandler for SingleAdapter<H, T> {
     fn call<'a>(
         &'a self,
         contexts: &'a mut Batch<Context>,
@@ -56,9 +57,10 @@ impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
     }
 }
 
-pub(super) struct Together<H, T>(pub(super) H, pub(super) Decoder<T>);
+/// A handler of batches, and the decoder of its payloads.
+pub(super) struct BatchAdapter<H, T>(pub(super) H, pub(super) Decoder<T>);
 
-impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
+impl<H: BatchHandler<T>, T: Send + 'static> ErasedHandler for BatchAdapter<H, T> {
     fn call<'a>(
         &'a self,
         contexts: &'a mut Batch<Context>,

@@ -1,4 +1,4 @@
-//! The event of a delivery.
+//! The event that a consumer emits for each delivery. `report.rs` creates it.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! The user's control of a running consumer.
+//! The user's control of a running consumer, and the validation of the limits that it can change.
+//!
+//! Each method only reads or changes the shared state of `control.rs`. The tasks of `supervisor.rs` react to that.
 
 use std::fmt;
 use std::pin::pin;
@@ -24,6 +26,7 @@ const MOST_WORKERS: usize = 65_536;
 #[must_use = "the consumer stops when its last handle is dropped"]
 pub struct ConsumerHandle(Arc<StopOnDrop>);
 
+/// Begins the shutdown when the last handle is gone. The tasks of the consumer hold only the `Control`.
 struct StopOnDrop(Arc<Control>);
 
 impl Drop for StopOnDrop {

@@ -1,4 +1,8 @@
 //! Stops a consumer that has had no message to handle for the time of `stop_when_idle`.
+//!
+//! Being idle does not prove that the queue is empty: messages may wait for their key, a lease, another consumer or a
+//! shared limit. So this task then asks the broker for its counts, and [`Situation::quiet_period`] decides. The supervisor
+//! runs it.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -92,8 +96,9 @@ async fn until_nothing_can_run(control: &Control, timeout: Duration) -> Option<Q
                 // After a limit has opened, the first fetch needs time.
                 let has_awaited_limit = last.is_some_and(|(last, _)| last.awaits_limit);
                 last = Some((situation, since));
-                if !has_awaited_limit && let Some(patience) = situation.patience(control.capabilities) {
-                    pause = pause.min(patience.saturating_sub(now - since));
+                if !has_awaited_limit && let Some(quiet_period) = situation.quiet_period(control.capabilities)
+                {
+                    pause = pause.min(quiet_period.saturating_sub(now - since));
                 }
                 if pause.is_zero() {
                     return left;
@@ -154,7 +159,7 @@ impl Situation {
     }
 
     /// Returns the time for which these facts must stay the same before the consumer stops. `None` if it must not stop.
-    fn patience(self, source: Capabilities) -> Option<Duration> {
+    fn quiet_period(self, source: Capabilities) -> Option<Duration> {
         // A fetch whose reply was lost has leased messages to this consumer, as if another one were handling them. Only
         // the end of the lease tells the two apart. The second lease is the time for the source to notice that end.
         let may_be_leased = self.elsewhere.map_or(self.receive_errors > 0, |elsewhere| elsewhere > 0);

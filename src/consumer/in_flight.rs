@@ -19,7 +19,7 @@ use crate::source::crashes::{Losses, Suspicion};
 use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, RetryInPlace, Settlement};
 
 /// The largest number of spare boxes, which take about 150 kB.
-const MAX: usize = 256;
+const MAX_POOLED_BOXES: usize = 256;
 
 /// A value for each message of a call. A single one needs no allocation.
 pub(super) type Batch<T> = SmallVec<T, 1>;
@@ -27,6 +27,8 @@ pub(super) type Batch<T> = SmallVec<T, 1>;
 /// A message from its arrival to the report of its settlement. It moves many times, so it stays in one box.
 ///
 /// It has one owner at a time: the scheduler while it waits, then a worker, and then the reporter.
+///
+/// A *retry in place* waits in the scheduler instead of the broker, so that later messages of its key cannot overtake it.
 pub(super) struct InFlight {
     pub(super) message: Message,
     /// The [quick hash](Message::quick_hash) of the message.
@@ -43,7 +45,7 @@ pub(super) struct InFlight {
     pub(super) other_kind: Option<Arc<str>>,
     /// The time at which the message was received, or its retry in place was due.
     pub(super) since: Instant,
-    /// The number of times that it was requeued in place.
+    /// The number of immediate requeues that it has waited for in place, which sets their backoff.
     pub(super) requeues: u32,
     /// The loss if the broker has taken the message back while it waited.
     pub(super) loss: Option<Loss>,
@@ -58,7 +60,7 @@ pub(super) struct InFlight {
     pub(super) verdict: Verdict,
 }
 
-/// The facts about a message that decide when it starts.
+/// A message's place in the scheduler: the facts that decide when it starts.
 pub(super) struct Place {
     /// Grows in the order of arrival.
     pub(super) number: u64,
@@ -69,13 +71,13 @@ pub(super) struct Place {
     pub(super) key: Option<u64>,
     /// The number of its route. 0 without a router.
     pub(super) route: usize,
-    pub(super) route_turn: RouteTurn,
+    pub(super) route_slot: RouteSlot,
     pub(super) size: usize,
     /// The size of its batch, if that must be smaller than usual.
     pub(super) small_batch: Option<usize>,
     /// The reason to run alone. From its start on, only a message that does run alone has one.
     pub(super) suspicion: Option<Suspicion>,
-    /// True if the message stays when others return to the queue: for a retry in place, or for its turn to run alone.
+    /// True if the message stays when others are requeued: for a retry in place, or until it can run alone.
     pub(super) is_pinned: bool,
     /// The end of the delay of a retry in place that began in an earlier delivery.
     pub(super) resumes_at: Option<Instant>,
@@ -83,9 +85,9 @@ pub(super) struct Place {
     pub(super) is_held_by_retry: bool,
 }
 
-/// The standing of a message with the concurrency limit of its route.
+/// Whether a message has a slot of the concurrency limit of its route.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum RouteTurn {
+pub(super) enum RouteSlot {
     None,
     Taken,
     /// The limit allows no further message to wait.
@@ -114,7 +116,7 @@ pub(super) struct Notes {
     pub(super) has_waited_in_place: bool,
     /// The last retry in place, unless the source remembers it.
     pub(super) retry: Option<RetryInPlace>,
-    /// The number of times that a loop has returned the message without a delay.
+    /// The number of times that a stream's loop has returned the message without a delay.
     pub(super) immediate_returns: u32,
 }
 
@@ -148,7 +150,7 @@ impl InFlight {
             age: Duration::ZERO,
             key: None,
             route: Routes::OTHER,
-            route_turn: RouteTurn::None,
+            route_slot: RouteSlot::None,
             size: message.size(),
             small_batch: None,
             suspicion: None,
@@ -204,7 +206,7 @@ impl InFlight {
     }
 
     /// Returns true if the message returns at once, and nothing limits how often that happens.
-    pub(super) fn circles(&self) -> bool {
+    pub(super) fn is_requeue_loop(&self) -> bool {
         match &self.verdict.settlement {
             Settlement::Ack => false,
             Settlement::Nack(Nack::Retry { .. }) if self.message.attempt() <= FREE_RETRIES => false,
@@ -229,10 +231,13 @@ impl Call {
     }
 }
 
+/// Keeps the boxes of settled messages for the next ones.
+///
+/// Messages arrive and leave in batches that overflow the small caches of an allocator, and often on different threads.
 #[derive(Default)]
-pub(super) struct SpareBoxes(Mutex<Vec<Box<MaybeUninit<InFlight>>>>);
+pub(super) struct BoxPool(Mutex<Vec<Box<MaybeUninit<InFlight>>>>);
 
-impl SpareBoxes {
+impl BoxPool {
     /// Returns empty boxes without end. The iterator holds a lock.
     pub(super) fn take(&self) -> impl Iterator<Item = Box<MaybeUninit<InFlight>>> {
         let mut spare = self.0.lock();
@@ -243,7 +248,7 @@ impl SpareBoxes {
         // The messages are dropped before the lock is taken, and the vector keeps its memory.
         let emptied: Vec<_> = messages.into_iter().map(|in_flight| Box::take(in_flight).1).collect();
         let mut spare = self.0.lock();
-        let room = MAX - spare.len();
+        let room = MAX_POOLED_BOXES - spare.len();
         spare.extend(emptied.into_iter().take(room));
     }
 }

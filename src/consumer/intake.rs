@@ -1,4 +1,7 @@
-//! Receives messages for the workers or for a loop, and does the work for them that needs no lock.
+//! Receives messages for a worker or a stream, and finds their keys and routes without the consumer's lock.
+//!
+//! After the scheduler's `Step::Receive`, call [`Intake::receive`], and then [`end`] under the lock, also after an error.
+//! Otherwise, the scheduler waits for that receive forever, and the received messages never start.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -30,6 +33,7 @@ pub(super) struct Intake<'a> {
     pub(super) control: &'a Control,
     pub(super) key_of: Option<&'a KeyOf>,
     pub(super) batch: &'a mut Vec<Box<InFlight>>,
+    /// The time at which the scheduler has asked for the messages.
     pub(super) began: Instant,
 }
 
@@ -78,8 +82,8 @@ impl Intake<'_> {
 
     /// Does the work for new messages that needs no lock.
     fn accept(&mut self, deliveries: impl IntoIterator<Item = Delivery>) {
-        let Control { clock, routes, spare_boxes, rules, .. } = self.control;
-        for (Delivery { message, receipt }, spare) in deliveries.into_iter().zip(spare_boxes.take()) {
+        let Control { clock, routes, box_pool, rules, .. } = self.control;
+        for (Delivery { message, receipt }, spare) in deliveries.into_iter().zip(box_pool.take()) {
             self.batch.push(Box::write(spare, InFlight::new(message, receipt, self.began)));
         }
         if self.key_of.is_some() {
@@ -113,7 +117,7 @@ impl Intake<'_> {
         }));
         if poll!(finding.as_mut()).is_pending() {
             let limit = control.capabilities.lease.map_or(KEY_WAIT, |lease| KEY_WAIT.min(lease / 4));
-            within(&*control.clock, limit, select(finding, pin!(until_held_up(control)))).await;
+            within(&*control.clock, limit, select(finding, pin!(until_paused_or_stopping(control)))).await;
         }
     }
 }
@@ -158,10 +162,10 @@ pub(super) async fn recover(control: &Control, error: Error) -> Result<()> {
 
 /// Sleeps, unless the program pauses or stops the consumer.
 pub(super) async fn pause(control: &Control, duration: Duration) {
-    within(&*control.clock, duration, until_held_up(control)).await;
+    within(&*control.clock, duration, until_paused_or_stopping(control)).await;
 }
 
-async fn until_held_up(control: &Control) {
+async fn until_paused_or_stopping(control: &Control) {
     control
         .until(|view| matches!(view.status, Status::Stopping | Status::Paused(PauseReason::Requested)))
         .await;

@@ -1,4 +1,4 @@
-//! A record of events, for tests.
+//! A record of the events of consumers and handlers, which users compare in their tests.
 
 use std::collections::HashSet;
 use std::fmt;

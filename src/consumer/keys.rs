@@ -1,4 +1,6 @@
 //! Finds the key of a message, for `ordered_by` and `max_per_key`.
+//!
+//! `intake.rs` asks once for each received message, without the consumer's lock. The scheduler compares only the hashes.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::mem::replace;
@@ -73,7 +75,7 @@ impl Key {
     }
 }
 
-/// The user's function for keys.
+/// The source of the keys: a function of the user, or the message's own key.
 pub(super) enum KeyOf {
     Message {
         function: OfMessage,

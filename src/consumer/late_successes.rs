@@ -14,14 +14,16 @@ use crate::source::Capabilities;
 /// The time after which another process has most likely got the message.
 const MEMORY: Duration = Duration::from_secs(300);
 
-/// The successes whose ack has come too late. Each stands in for one call.
+/// The successes whose ack has come too late. Each lets the consumer ack one redelivery without calling the handler.
 #[derive(Default)]
-pub(super) struct Successes {
+pub(super) struct LateSuccesses {
     recent: RecentMessages<Option<Success>>,
     /// Set once a handler acks in its own transaction. Its `Ok` does not show that it has committed.
     pub(super) is_ack_left_to_handler: Arc<AtomicBool>,
 }
 
+/// What identifies the delivery that has succeeded: a hash of its content, and each count by which a broker shows a
+/// redelivery.
 #[derive(Clone, Copy)]
 struct Success {
     content: u64,
@@ -32,7 +34,7 @@ struct Success {
     until: Instant,
 }
 
-impl Successes {
+impl LateSuccesses {
     /// Remembers the success for a message that has an id. Equal content alone does not identify a message.
     pub(super) fn add(&mut self, message: &Message, now: Instant) {
         if !message.is_identified() || self.is_ack_left_to_handler.load(Ordering::Relaxed) {
@@ -75,7 +77,7 @@ impl Success {
 
 #[cfg(test)]
 mod tests {
-    use super::{Capabilities, MEMORY, Message, Ordering, Successes};
+    use super::{Capabilities, LateSuccesses, MEMORY, Message, Ordering};
     use crate::clock::{Clock, SystemClock};
 
     fn redelivered(message: &Message) -> Message {
@@ -85,28 +87,33 @@ mod tests {
     #[test]
     fn a_message_without_an_id_is_never_taken_for_another() {
         for message in [Message::without_id("{}".into(), true), Message::unnamed("{}".into())] {
-            let (mut successes, now) = (Successes::default(), SystemClock.now());
-            successes.add(&message, now);
-            assert!(!successes.take(&redelivered(&message), &Capabilities::new(), now));
+            let (mut late_successes, now) = (LateSuccesses::default(), SystemClock.now());
+            late_successes.add(&message, now);
+            assert!(!late_successes.take(&redelivered(&message), &Capabilities::new(), now));
         }
     }
 
     #[test]
     fn a_success_is_used_once_and_only_for_a_while() {
-        let (mut successes, message, now) = (Successes::default(), Message::new("{}"), SystemClock.now());
+        let (mut late_successes, message, now) =
+            (LateSuccesses::default(), Message::new("{}"), SystemClock.now());
         let broker = Capabilities::new();
-        successes.add(&message, now);
-        assert!(!successes.take(&redelivered(&message), &broker, now + MEMORY));
-        successes.add(&message, now);
-        assert_eq!([(); 2].map(|()| successes.take(&redelivered(&message), &broker, now)), [true, false]);
+        late_successes.add(&message, now);
+        assert!(!late_successes.take(&redelivered(&message), &broker, now + MEMORY));
+        late_successes.add(&message, now);
+        assert_eq!(
+            [(); 2].map(|()| late_successes.take(&redelivered(&message), &broker, now)),
+            [true, false]
+        );
     }
 
     #[test]
     fn an_equal_message_that_gets_a_call_ends_the_success() {
-        let (mut successes, message, now) = (Successes::default(), Message::new("{}"), SystemClock.now());
-        successes.add(&message, now);
-        assert!(!successes.take(&message, &Capabilities::new(), now));
-        assert!(!successes.take(&redelivered(&message), &Capabilities::new(), now));
+        let (mut late_successes, message, now) =
+            (LateSuccesses::default(), Message::new("{}"), SystemClock.now());
+        late_successes.add(&message, now);
+        assert!(!late_successes.take(&message, &Capabilities::new(), now));
+        assert!(!late_successes.take(&redelivered(&message), &Capabilities::new(), now));
     }
 
     #[test]
@@ -115,27 +122,29 @@ mod tests {
         let delivery = |count: i64| message.clone().with_header("x-acquired-count", count);
         let broker = Capabilities::new();
         for (count, is_covered) in [(1, false), (2, false), (3, true)] {
-            let mut successes = Successes::default();
-            successes.add(&delivery(2), now);
-            assert_eq!(successes.take(&delivery(count), &broker, now), is_covered);
+            let mut late_successes = LateSuccesses::default();
+            late_successes.add(&delivery(2), now);
+            assert_eq!(late_successes.take(&delivery(count), &broker, now), is_covered);
         }
     }
 
     #[test]
     fn a_higher_attempt_shows_a_redelivery_only_if_the_broker_counts_deliveries_as_attempts() {
         for has_exact_attempts in [true, false] {
-            let (mut successes, message, now) = (Successes::default(), Message::new("{}"), SystemClock.now());
-            successes.add(&message, now);
+            let (mut late_successes, message, now) =
+                (LateSuccesses::default(), Message::new("{}"), SystemClock.now());
+            late_successes.add(&message, now);
             let broker = Capabilities::new().with_exact_attempts(has_exact_attempts);
-            assert_eq!(successes.take(&message.with_attempt(2), &broker, now), !has_exact_attempts);
+            assert_eq!(late_successes.take(&message.with_attempt(2), &broker, now), !has_exact_attempts);
         }
     }
 
     #[test]
     fn the_result_of_a_handler_that_acks_in_its_transaction_is_not_remembered() {
-        let (mut successes, message, now) = (Successes::default(), Message::new("{}"), SystemClock.now());
-        successes.is_ack_left_to_handler.store(true, Ordering::Relaxed);
-        successes.add(&message, now);
-        assert!(!successes.take(&redelivered(&message), &Capabilities::new(), now));
+        let (mut late_successes, message, now) =
+            (LateSuccesses::default(), Message::new("{}"), SystemClock.now());
+        late_successes.is_ack_left_to_handler.store(true, Ordering::Relaxed);
+        late_successes.add(&message, now);
+        assert!(!late_successes.take(&redelivered(&message), &Capabilities::new(), now));
     }
 }

@@ -1,11 +1,17 @@
-//! The steps of a message under the lock: its arrival, and the start and the end of its call.
+//! The bookkeeping for a message under the consumer's lock. Workers and streams share it.
+//!
+//! 1. [`admit`] passes a received message to the scheduler, and its receipt to the keeper.
+//! 2. [`start`] follows the scheduler's `Step::Start`, and decides whether the handler gets the message.
+//! 3. [`end`] follows the call, when each message has its verdict. It frees the worker, but not the key.
+//!
+//! `report.rs` frees the key when the settlement has ended. [`crashes`] defines the terms *suspect* and *prime suspect*.
 
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::control::{Control, State};
-use super::in_flight::{InFlight, Notes, RouteTurn};
+use super::in_flight::{InFlight, Notes, RouteSlot};
 use super::verdict::Verdict;
 use crate::clock::after;
 use crate::codec::queue::is_dead_letter_queue;
@@ -48,7 +54,7 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
     match Suspicion::of(message, notes.losses, control.capabilities)? {
         // This process has survived one of its deliveries.
         Suspicion::Uncounted if *notes != Notes::default() => None,
-        // Each look at a dead letter can be a delivery.
+        // Each check at a dead letter can be a delivery.
         Suspicion::Uncounted if is_dead_letter_queue(&control.queue) => None,
         suspicion if control.rules.limits_deliveries => Some(suspicion),
         suspicion if control.rules.fixed_prefetch.is_some() => suspicion.with_counted_deploys(),
@@ -106,9 +112,9 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             continue;
         }
         in_flight.call.is_made = true;
-        if !control.rules.reader.is_loop {
+        if !control.rules.reader.is_stream {
             let mut record = Record::new(control.system, Some((in_flight.since, now)));
-            record.is_line_full = in_flight.place.route_turn == RouteTurn::Refused;
+            record.is_line_full = in_flight.place.route_slot == RouteSlot::Refused;
             let record = record.shared(state.last_record.take());
             let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
             in_flight.call.record = Some(record);
@@ -132,7 +138,7 @@ fn settlement_without_call(
         if rules.keeps_order(in_flight) && capabilities.lease.is_some() {
             if !state.scheduler.is_releasing() {
                 limited_warn!(
-                    control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = message.id(),
+                    control.warnings.reordering_warnings, now, target: LOG, queue = &*control.queue, id = message.id(),
                     "messages are being requeued and may be handled out of order, because a prefetched \
                      message's lease expired before its handler started; if this repeats, use a longer lease \
                      (`lease_ms`)"
@@ -144,7 +150,7 @@ fn settlement_without_call(
         // The broker delivers earlier messages of its key again, too. They must be handled first.
         return Some(Nack::requeue_now(loss.code()).into());
     }
-    if state.successes.take(message, capabilities, now) {
+    if state.late_successes.take(message, capabilities, now) {
         tracing::info!(
             target: LOG, queue = &*control.queue, id = message.id(),
             "acking a redelivered message without handling it again, because its earlier delivery has succeeded"
@@ -205,7 +211,7 @@ pub(super) fn end(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
         let is_awaited = state.running.end(in_flight);
         // The delivery that waits can start before the ack of this one has failed.
         if is_awaited && in_flight.has_succeeded() && !state.keeper.is_in_flight(in_flight.id) {
-            state.successes.add(&in_flight.message, now);
+            state.late_successes.add(&in_flight.message, now);
             in_flight.call.is_remembered = true;
         }
         in_flight.has_started |= in_flight.call.is_made || in_flight.call.must_wait;

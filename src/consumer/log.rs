@@ -1,4 +1,6 @@
-//! The lines of the log about the results of messages. Consumers and streams share them.
+//! Logs retries, dead letters, failed settlements and messages that keep failing. Consumers and streams share these lines.
+//!
+//! An outage can fail every message, so most lines have a rate limit. Call these methods without the consumer's lock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,10 +19,10 @@ pub(super) const LOG: &str = "windlass::consumer::reporter";
 
 /// The attempt whose failure is the first with a warning, however short the delays are. It also covers a message whose
 /// earlier attempts have failed in other processes.
-const ATTEMPTS: u32 = 5;
+const WARN_AT_ATTEMPT: u32 = 5;
 
 /// The time of failures that is worth a warning in an earlier attempt, and the shortest one between two warnings.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WARN_AFTER: Duration = Duration::from_secs(60);
 
 /// Logs a retry at `INFO`. Only a first failure is sure to get its line. The others share a limit, whose next line has their
 /// number, because a long outage fails each message dozens of times.
@@ -149,7 +151,10 @@ impl ResultLog {
     }
 }
 
-/// The messages that have failed in this process, and may fail again.
+/// The messages that have failed in this process, and may fail again. Decides when one is worth a warning.
+///
+/// A few quick retries are normal. After that, the warnings about a message come at growing intervals, which leaves room
+/// in the rate limit of its consumer for other messages.
 struct FailingMessages {
     recent: RecentMessages<History>,
     has_exact_attempts: bool,
@@ -184,16 +189,16 @@ impl FailingMessages {
         }
         // If each delivery counts, postponements can explain any high attempt.
         let is_late_attempt =
-            message.attempt() > ATTEMPTS && (self.has_exact_attempts || history.failures > 1);
+            message.attempt() > WARN_AT_ATTEMPT && (self.has_exact_attempts || history.failures > 1);
         let has_failed_often =
-            message.attempt() == ATTEMPTS || is_late_attempt || history.failures >= ATTEMPTS;
+            message.attempt() == WARN_AT_ATTEMPT || is_late_attempt || history.failures >= WARN_AT_ATTEMPT;
         // Other replicas may have had some of the attempts.
-        has_failed_often || history.age(now) >= PATIENCE && lost >= PATIENCE / 2
+        has_failed_often || history.age(now) >= WARN_AFTER && lost >= WARN_AFTER / 2
     }
 
     fn note_warning(&mut self, message: &Message, now: Instant) {
         self.recent.update(&message.as_retried(), |history| {
-            history.next_warning = Some(after(now, history.age(now).max(PATIENCE)));
+            history.next_warning = Some(after(now, history.age(now).max(WARN_AFTER)));
         });
     }
 

@@ -1,10 +1,13 @@
-//! Runs the sweep of the keeper, and cancels the calls whose messages the broker has taken back.
+//! The task that renews the leases of a consumer or a stream, and cancels the calls whose messages are lost.
+//!
+//! A message is *lost* if the broker has taken it back, as after an expired lease or a lost connection. The broker
+//! delivers it again. The [keeper](crate::source::Keeper) does the renewing, but only while this task polls it.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use super::control::{Control, Reach};
+use super::control::{Control, WakeScope};
 use super::lifecycle::LOG;
 use super::running::LostMessage;
 use crate::error::Escaped;
@@ -16,8 +19,8 @@ pub(super) async fn run(control: Arc<Control>) {
     loop {
         // A renewal concerns no other task.
         poll_fn(|context| {
-            let reach = |loss: &Poll<()>| if loss.is_ready() { Reach::All } else { Reach::Nobody };
-            control.update_within(|state, _| state.keeper.poll_losses(context), reach).0
+            let scope = |loss: &Poll<()>| if loss.is_ready() { WakeScope::All } else { WakeScope::Nobody };
+            control.update_within(|state, _| state.keeper.poll_losses(context), scope).0
         })
         .await;
         for LostMessage { message, call, since, loss } in

@@ -1,9 +1,13 @@
-//! Connects the scheduler to the other consumers of the process, which wait while one of them runs a prime suspect.
+//! Connects the scheduler to its *neighbours*: the other consumers and streams of the same tokio runtime.
+//!
+//! They wait while one of them runs a [prime suspect](crate::source::crashes), which is a message that has probably
+//! crashed the process many times. Otherwise, its next crash would count against their messages, too. This task translates
+//! between the shared [`Neighbours`] and the scheduler's [`Exclusivity`].
 
 use std::sync::Arc;
 
 use super::control::Control;
-use super::scheduler::Standing;
+use super::scheduler::Exclusivity;
 use crate::source::crashes::neighbours::Neighbours;
 
 /// Never returns.
@@ -13,12 +17,12 @@ pub(super) async fn run(control: &Control) {
         if let Some(queue) = neighbours.excluded_by() {
             control.update(|state, _| {
                 state.suspect_queue = Some(queue);
-                state.scheduler.set_standing(Standing::Excluded);
+                state.scheduler.set_exclusivity(Exclusivity::Excluded);
             });
             neighbours.stand_by(control.until(|view| view.stands_by)).await;
             continue;
         }
-        set_standing(control, Standing::Shared);
+        set_exclusivity(control, Exclusivity::Shared);
         tokio::select! {
             biased;
             () = neighbours.until_excluded() => {}
@@ -31,14 +35,14 @@ pub(super) async fn run(control: &Control) {
 async fn exclude(control: &Control, neighbours: &Neighbours) {
     let Some(suspicion) = control.read(|state| state.view.prime_suspect) else { return };
     let Some(_exclusion) = neighbours.exclude(suspicion).await else { return };
-    set_standing(control, Standing::Exclusive);
+    set_exclusivity(control, Exclusivity::Exclusive);
     control.until(|view| view.prime_suspect != Some(suspicion)).await;
-    set_standing(control, Standing::Shared);
+    set_exclusivity(control, Exclusivity::Shared);
 }
 
-fn set_standing(control: &Control, standing: Standing) {
+fn set_exclusivity(control: &Control, exclusivity: Exclusivity) {
     control.update(|state, _| {
         state.suspect_queue = None;
-        state.scheduler.set_standing(standing);
+        state.scheduler.set_exclusivity(exclusivity);
     });
 }

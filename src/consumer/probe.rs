@@ -1,4 +1,4 @@
-//! Shows the calls and the keys of consumers to a crash test.
+//! The hook through which a crash test observes the handler calls and the keys of consumers.
 //!
 //! A consumer looks for a probe only when it starts, so other consumers pay nothing for it.
 
@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 
 use super::control::Control;
-use super::erased_handler::{Callee, Failures, Results};
+use super::erased_handler::{ErasedHandler, Failures, Results};
 use super::in_flight::{Batch, Place};
 use super::scheduler::Mode;
 use crate::handler::{Context, HandlerError};
@@ -67,11 +67,11 @@ pub(crate) fn current() -> Option<Arc<dyn Probe>> {
 /// A handler whose calls a probe runs.
 pub(super) struct Probed {
     pub(super) queue: String,
-    pub(super) handler: Box<dyn Callee>,
+    pub(super) handler: Box<dyn ErasedHandler>,
     pub(super) probe: Arc<dyn Probe>,
 }
 
-impl Callee for Probed {
+impl ErasedHandler for Probed {
     fn call<'a>(
         &'a self,
         contexts: &'a mut Batch<Context>,

@@ -1,11 +1,11 @@
-//! The progress that a consumer reports.
+//! The public types in which a consumer reports its progress. `stall.rs` decides which one applies.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::error::Escaped;
 
-/// The answer of [`ConsumerHandle::progress`](super::ConsumerHandle::progress).
+/// The result of [`ConsumerHandle::progress`](super::ConsumerHandle::progress).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Progress {

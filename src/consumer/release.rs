@@ -1,4 +1,5 @@
-//! Returns waiting and prefetched messages to the queue when the scheduler asks for it.
+//! The task that carries out *releases*: it requeues waiting and prefetched messages when the scheduler asks for it, as
+//! for a pause or a shutdown. No message starts until `end_release`, so that must follow even after an error.
 //!
 //! A returned message keeps its place on PostgreSQL and SQLite, on Kafka and in FIFO queues of SQS. NATS and BullMQ put it
 //! before unread messages. So does a quorum queue of RabbitMQ, but behind those that returned earlier. Redis puts it at the

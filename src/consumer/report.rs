@@ -1,4 +1,7 @@
-//! Counts, logs and emits the result of each message.
+//! Reports the end of each settlement: updates the statistics and the stall detector, logs it, and emits its event.
+//!
+//! [`settled`] also frees the key of the message. That must wait for the broker's reply, or the next message of the key
+//! could overtake one that the broker delivers again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,7 +57,7 @@ pub(super) fn settled(control: &Control, messages: Vec<Box<InFlight>>, results: 
     };
     results.resize_with(messages.len(), || Err(missing()));
     report(control, &messages, &results, Scheduler::leave);
-    control.spare_boxes.recycle(messages);
+    control.box_pool.recycle(messages);
 }
 
 /// Counts messages in one step with a `change` of the scheduler for each. Then logs them, and emits their events.
@@ -132,7 +135,7 @@ fn waited(
 fn update_notes(
     in_flight: &InFlight,
     result: &Result<()>,
-    State { notes, successes, .. }: &mut State,
+    State { notes, late_successes, .. }: &mut State,
     now: Instant,
 ) {
     match (result, &in_flight.verdict.settlement) {
@@ -142,7 +145,7 @@ fn update_notes(
                 notes.update(&in_flight.message, |notes| count(&mut notes.losses));
             }
             if in_flight.has_succeeded() && !in_flight.call.is_remembered {
-                successes.add(&in_flight.message, now);
+                late_successes.add(&in_flight.message, now);
             }
         }
         (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) => {
@@ -183,7 +186,7 @@ fn watch(in_flight: &InFlight, result: &Result<()>, State { stalls, .. }: &mut S
     let reason = match (outcome, nack) {
         (_, Nack::DeadLetter { .. }) => return stalls.note_finished_message(),
         (Outcome::Failed(HandlerError::CircuitOpen { .. }), _) => StallReason::CircuitOpen,
-        _ if in_flight.circles() => StallReason::Requeued,
+        _ if in_flight.is_requeue_loop() => StallReason::Requeued,
         // The program has chosen to wait, or the detector has counted a failure at the end of the call.
         _ => return,
     };

@@ -1,4 +1,5 @@
-//! Warns of the limits of a broker that end the retries of a message sooner than its policy.
+//! Warns if a limit of the broker ends the retries of a message sooner than its retry policy. A consumer checks this at
+//! its start, and a stream at its first `settle`.
 
 use super::log::LOG;
 use crate::handler::retry_policy::RetryPolicy;

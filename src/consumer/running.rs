@@ -1,4 +1,7 @@
-//! The calls of the handler that run, to report those that hang and to recognize their messages.
+//! Tracks the handler calls that run, under the consumer's lock.
+//!
+//! It serves to report calls that hang, to cancel those whose message the broker has taken back, and to keep the
+//! redelivery of such a message from running beside its first call. Each [`Running::begin`] needs a [`Running::end`].
 
 use std::collections::hash_map;
 use std::sync::Arc;
@@ -43,6 +46,7 @@ pub(super) struct LostMessage {
     pub(super) loss: Loss,
 }
 
+/// A snapshot of a running call, for logs and stall reports.
 pub(super) struct RunningCall {
     pub(super) since: Instant,
     /// The timeout of its route, or else of the consumer.

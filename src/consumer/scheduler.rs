@@ -8,6 +8,12 @@
 //!                     |   ^                               |
 //!             release v   +------------- delay -----------+
 //! ```
+//!
+//! - The **backlog** has the waiting messages.
+//! - The **gate** closes for all messages alike: for a pause, a stop, a service that is not ready, or an open circuit.
+//! - A **release** requeues waiting messages, except those that are *pinned*, unless it takes all.
+//! - A **retry in place** waits in the backlog instead of the broker, and keeps its key.
+//! - An **isolation** runs a suspected poison message alone.
 
 mod backlog;
 mod forwarding;
@@ -22,7 +28,7 @@ use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 pub(super) use gate::Mode;
-pub(super) use isolation::Standing;
+pub(super) use isolation::Exclusivity;
 pub(super) use rates::RateLimit;
 pub(super) use rules::{Order, Rules};
 
@@ -48,13 +54,13 @@ const MAX_SETTLING: usize = 4_096;
 const OVERHEAD_BYTES: usize = 2_048;
 
 /// The number of places for which a refill waits, unless that is more than an eighth of the backlog.
-const MAX_STEP: usize = 100;
+const MAX_REFILL_STEP: usize = 100;
 
 /// The longest time by which that delays the next message in the queue, whose key may be free.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_REFILL_PAUSE: Duration = Duration::from_secs(2);
 
 /// The time between two checks whether waiting messages must return to the queue.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
+const RELEASE_REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -73,6 +79,8 @@ pub(super) enum Step {
 /// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
 /// no waiting message may start, or once after each retry in place. Call [`advance`](Self::advance) after each change, and at the
 /// [`deadline`](Self::deadline).
+///
+/// It lives in the state of `control.rs`, under the consumer's lock.
 pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
@@ -84,10 +92,12 @@ pub(super) struct Scheduler {
     refill: Refill,
     releases: Releases,
     isolator: Isolator,
-    /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
+    /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve
+    /// it.
     has_retried: bool,
-    /// The number of messages for which the limits of the source have further room.
+    /// The number of messages by which the source's prefetch was last raised, for retries in place.
     further_prefetch: usize,
+    /// The earliest time for the next [search](Self::key_that_blocks_partition) of all keys.
     next_key_search: Option<Instant>,
     /// True from a pause until its release.
     is_pausing: bool,
@@ -98,10 +108,11 @@ pub(super) struct Scheduler {
     /// The number and the size of the messages that run or settle.
     started: usize,
     started_bytes: usize,
+    /// The number of messages whose call has ended, and whose settlement has not.
     settling: usize,
 }
 
-/// Answers questions.
+/// Queries.
 impl Scheduler {
     /// Returns true if a call may start now. The backlog counts a message as ready only if its key is free.
     #[inline]
@@ -213,13 +224,13 @@ impl Scheduler {
         }
     }
 
-    /// Returns the number of free workers. A loop can always take another message.
+    /// Returns the number of free workers. A stream's loop can always take another message.
     fn free(&self) -> usize {
         let busy = self.running.saturating_sub(self.forwarding.calls());
-        if self.rules.reader.is_loop { 1 } else { self.rules.concurrency.saturating_sub(busy) }
+        if self.rules.reader.is_stream { 1 } else { self.rules.concurrency.saturating_sub(busy) }
     }
 
-    /// Returns the number of calls, or of the deliveries that a loop holds.
+    /// Returns the number of calls, or of the deliveries that a stream's loop holds.
     pub(super) fn running(&self) -> usize {
         self.running
     }
@@ -370,7 +381,7 @@ impl Scheduler {
     }
 
     /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message. The search covers
-    /// all keys, so after one, the answer is `None` for a second.
+    /// all keys, so after one, the result is `None` for a second.
     pub(super) fn key_that_blocks_partition(&mut self, now: Instant) -> Option<&FailingKey> {
         if !self.rules.is_partitioned || !self.cannot_grow() || self.next_key_search > Some(now) {
             return None;
@@ -393,7 +404,7 @@ impl Scheduler {
 
     /// Returns true if the consumer is excluded, and has returned all its messages.
     pub(super) fn stands_by(&self) -> bool {
-        self.isolator.standing == Standing::Excluded
+        self.isolator.exclusivity == Exclusivity::Excluded
             && self.in_flight() == 0
             && !self.is_pausing
             && !self.is_releasing()
@@ -408,7 +419,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns the next time at which an answer can change by itself.
+    /// Returns the next time at which a result can change by itself.
     #[inline]
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let mut next = self.releases.deadline();
@@ -434,7 +445,7 @@ impl Scheduler {
     /// size starts at once. An incomplete one starts when its wait is over, or earlier if it cannot grow because the backlog is
     /// full, or because the broker holds back the other messages for their keys.
     ///
-    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
+    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the results are 100, 100 and
     /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
     /// then while settlements run: each frees a key, whose next message can join the batch.
     fn next_call(&self, now: Instant) -> usize {
@@ -496,9 +507,9 @@ impl Scheduler {
         self.is_pausing = self.gate.mode() == Mode::Paused;
     }
 
-    pub(super) fn set_standing(&mut self, standing: Standing) {
-        self.isolator.standing = standing;
-        self.is_pausing |= standing == Standing::Excluded;
+    pub(super) fn set_exclusivity(&mut self, exclusivity: Exclusivity) {
+        self.isolator.exclusivity = exclusivity;
+        self.is_pausing |= exclusivity == Exclusivity::Excluded;
     }
 
     pub(super) fn set_concurrency(&mut self, concurrency: usize) {
@@ -685,6 +696,9 @@ impl Scheduler {
     }
 }
 
+/// Lets a full backlog make room for many messages before it receives again.
+///
+/// Behind a busy key, each settlement frees one place. Filling it at once would take one fetch for each message.
 #[derive(Default)]
 struct Refill {
     paused_until: Option<Instant>,
@@ -704,7 +718,7 @@ impl Refill {
     /// call causes no pause.
     fn note_progress(&mut self, space: Space, began: Instant) {
         if !self.is_paused() && space.free <= space.step / 4 {
-            self.paused_until = Some(after(began, LONGEST_PAUSE));
+            self.paused_until = Some(after(began, LONGEST_REFILL_PAUSE));
         }
     }
 
@@ -727,7 +741,7 @@ impl Space {
     fn of(backlog: &Backlog, rules: &Rules, room: usize) -> Self {
         let size = backlog.bytes().checked_div(backlog.len()).unwrap_or(0).max(1);
         let free = room.min(rules.max_waiting_bytes.saturating_sub(backlog.bytes()) / size);
-        Self { free, step: MAX_STEP.min(backlog.len().min(rules.max_waiting) / 8) }
+        Self { free, step: MAX_REFILL_STEP.min(backlog.len().min(rules.max_waiting) / 8) }
     }
 }
 
@@ -738,7 +752,7 @@ enum Scope {
     All,
 }
 
-/// The releases of a consumer, one after another.
+/// The releases of a consumer, one after another. Also decides when waiting messages have waited for too long.
 #[derive(Default)]
 struct Releases {
     wanted: Option<Scope>,
@@ -747,6 +761,7 @@ struct Releases {
     review: Option<Review>,
 }
 
+/// The next check for messages that must be released, and whether the consumer was blocked when it was planned.
 struct Review {
     at: Instant,
     was_blocked: bool,
@@ -797,7 +812,7 @@ impl Releases {
         let keeps_messages = rules.order != Order::None || !rules.has_engine;
         let may_release_waiting = backlog.len() > 0 && (is_blocked || rules.longest_wait.is_some());
         if self.review.is_none() && (may_release_waiting || is_blocked && keeps_messages) {
-            self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
+            self.review = Some(Review { at: after(now, RELEASE_REVIEW_INTERVAL), was_blocked: is_blocked });
         }
     }
 }

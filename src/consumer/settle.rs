@@ -1,4 +1,7 @@
-//! Carries out the verdicts on messages: starts their settlements, or keeps them for a retry in place.
+//! Carries out the verdicts on messages: starts their settlements, or keeps them for a *retry in place*, which waits in
+//! the scheduler so that later messages of its key cannot overtake it.
+//!
+//! Call these functions without the consumer's lock. A worker does not wait for the broker: `report.rs` gets the results.
 
 use std::iter::from_fn;
 use std::sync::Arc;
@@ -22,6 +25,7 @@ use crate::error::warnings::limited_warn;
 use crate::error::{Escaped, catch, catch_async};
 use crate::source::{Nack, REQUEUE_PAUSES, RetryInPlace, Settlement, settle};
 
+/// Starts the settlements of all workers of a consumer.
 pub(super) struct Settler {
     pub(super) control: Arc<Control>,
     /// Passes settlements that do not end at once to the task that reports them. The scheduler limits their number.
@@ -50,7 +54,11 @@ impl Settler {
         let all_return_at_once = batch.iter().all(|in_flight| match in_flight.verdict.settlement {
             // Dead letters of a dead-letter queue stay in it.
             Settlement::Nack(Nack::DeadLetter { .. }) => is_dead_letter_queue(&control.queue),
-            _ => !control.rules.stays_in_place(in_flight) && in_flight.circles() && in_flight.loss.is_none(),
+            _ => {
+                !control.rules.stays_in_place(in_flight)
+                    && in_flight.is_requeue_loop()
+                    && in_flight.loss.is_none()
+            }
         });
         batch.reverse();
         loop {
@@ -87,8 +95,8 @@ pub(super) fn retry_in_place(control: &Control, mut in_flight: Box<InFlight>) {
         Settlement::Nack(Nack::RequeueAfter { delay, .. }) => (delay, false),
         _ => (Backoff::SHORTEST, false),
     };
-    in_flight.requeues = in_flight.requeues.saturating_add(in_flight.circles().into());
-    let delay = if in_flight.circles() { REQUEUE_PAUSES.delay(in_flight.requeues, 0) } else { delay };
+    in_flight.requeues = in_flight.requeues.saturating_add(in_flight.is_requeue_loop().into());
+    let delay = if in_flight.is_requeue_loop() { REQUEUE_PAUSES.delay(in_flight.requeues, 0) } else { delay };
     let due = after(in_flight.call.ended, delay.max(Backoff::SHORTEST));
     let retry = RetryInPlace { attempt: in_flight.message.attempt().saturating_add(is_retry.into()), due };
     let (is_stopping, receipt) =
@@ -140,7 +148,7 @@ fn warn_about_delivery_limit(control: &Control, in_flight: &InFlight) {
         && matches!(verdict.settlement, Settlement::Nack(Nack::Retry { .. } | Nack::RequeueAfter { .. }))
     {
         limited_warn!(
-            control.warnings.lost_places, control.clock.now(), target: LOG, queue = &*control.queue, id = message.id(),
+            control.warnings.reordering_warnings, control.clock.now(), target: LOG, queue = &*control.queue, id = message.id(),
             "later messages with the same key will overtake a retry, which now waits in the broker, because it has \
              almost reached the queue's delivery limit; raise that limit, or use a keyed queue"
         );

@@ -1,4 +1,8 @@
-//! Reserves slots of the shared limits for the calls that wait for one, and finds out when a pause has ended.
+//! The task that reserves permits of the shared rate limits, and finds out when a pause of such a limit has ended.
+//!
+//! A shared limit lives in a store, such as a database, and each call needs one of its time slots. The scheduler does no
+//! I/O, so it only sets `lacks_permits` in the view. This task asks the store without the consumer's lock, and adds the
+//! reply.
 
 use std::sync::Arc;
 use std::time::Duration;

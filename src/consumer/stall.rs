@@ -1,7 +1,10 @@
 //! Decides whether a consumer or a stream is stalled. Does no I/O, and takes the time as an argument.
 //!
-//! There is one rule: it is stalled if an [`Obstacle`] has kept it from finishing a message for 30 s. A pause and a blockage
-//! are known to last, so they count at once.
+//! There is one rule: it is stalled if an [`Obstacle`] has kept it from finishing a message for 30 s. A pause and a
+//! blocked source are known to last, so they count at once.
+//!
+//! The result changes no delivery. It reaches the user through `ConsumerHandle::progress`, and through the logs and
+//! metrics of `watcher.rs`.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -19,7 +22,7 @@ use crate::source::crashes::neighbours::explain_suspect_of;
 use crate::source::crashes::removal_advice;
 use crate::source::{Cause, SourceState};
 
-/// The time after which a setback that is not repeated is over. It exceeds the time limit of a fetch and its pause, and
+/// The time after which a setback that is not repeated is over. It exceeds the timeout of a fetch and its pause, and
 /// is shorter than a stall, so that a single error is no stall.
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
@@ -27,32 +30,34 @@ const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 const STALL_AFTER: Duration = Duration::from_secs(30);
 
 /// The time by which a call must outlast the last failed one to count as healthy.
-const MARGIN: Duration = Duration::from_secs(30);
+const RECOVERY_MARGIN: Duration = Duration::from_secs(30);
 
 /// The number of characters of a key that the log shows.
-const LONGEST_TEXT: usize = 100;
+const LONGEST_KEY_TEXT: usize = 100;
 
-/// The number of different messages that must fail.
-const MESSAGES: usize = 3;
+/// The number of different messages that must fail for a suspected outage.
+const OUTAGE_MESSAGES: usize = 3;
 
 /// The number of failed calls, or else their total duration. A replica sees only its share of the calls, so a few quick
 /// failures in a row happen to each service with occasional errors.
-const CALLS: u32 = 10;
-const WASTED: Duration = Duration::from_secs(30);
+const OUTAGE_CALLS: u32 = 10;
+const OUTAGE_CALL_TIME: Duration = Duration::from_secs(30);
 
 /// The time between the first failure and the last one. Another replica may take the retries after a brief fault, and
 /// this one then sees no success.
-const SPAN: Duration = Duration::from_secs(15);
+const OUTAGE_SPAN: Duration = Duration::from_secs(15);
 
 /// The time in which a retry that is due must start here. Otherwise, another replica has it.
 const RETRY_WAIT: Duration = Duration::from_secs(10);
 
 /// The time for which failures count as going on, after the last retry was due.
-const MEMORY: Duration = Duration::from_secs(90);
+const FAILURE_MEMORY: Duration = Duration::from_secs(90);
 
 /// The time between two checks.
-const INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The events from which a stall follows. It lives under the consumer's lock, and `control.rs` calls
+/// [`observe`](Self::observe) after each change.
 pub(super) struct StallDetector {
     status: Status,
     status_since: Instant,
@@ -62,7 +67,7 @@ pub(super) struct StallDetector {
     setbacks: Option<Setbacks>,
     pub(super) failures: FailedCalls,
     has_work: bool,
-    checks: Checks,
+    checks: CheckSchedule,
 }
 
 /// The facts about a consumer that the detector does not follow by itself.
@@ -97,7 +102,8 @@ impl Obstacle {
     }
 }
 
-/// The events since the last finished message that left a message waiting. The last one sets the reason.
+/// The *setbacks* since the last finished message: events that left a message waiting, such as a failed receive, a failed
+/// settlement or an immediate requeue. The last one sets the reason, and all are forgotten at `until`.
 struct Setbacks {
     reason: StallReason,
     cause: String,
@@ -115,7 +121,7 @@ impl StallDetector {
             setbacks: None,
             failures: FailedCalls::new(now),
             has_work: false,
-            checks: Checks::None,
+            checks: CheckSchedule::None,
         }
     }
 
@@ -129,15 +135,15 @@ impl StallDetector {
         self.setbacks.take_if(|setbacks| setbacks.until <= now);
         self.has_work = has_work || self.setbacks.is_some();
         match self.checks {
-            Checks::None if self.has_work || self.has_failures(now) => self.checks.begin(now),
-            Checks::Resting { .. } => self.checks.resume(now),
-            Checks::None | Checks::Due(_) => {}
+            CheckSchedule::None if self.has_work || self.has_failures(now) => self.checks.begin(now),
+            CheckSchedule::Skipping { .. } => self.checks.resume(now),
+            CheckSchedule::None | CheckSchedule::Due(_) => {}
         }
     }
 
     /// Returns true if earlier failures can be a stall, although the consumer holds no message.
     fn has_failures(&self, now: Instant) -> bool {
-        self.failures.going_on(&[], now).is_some_and(|run| run.is_telling() || !self.is_circuit_closed)
+        self.failures.going_on(&[], now).is_some_and(|run| run.suggests_outage() || !self.is_circuit_closed)
             || self.failures.held_key(&[], now).is_some()
     }
 
@@ -150,9 +156,9 @@ impl StallDetector {
         self.checks.take(now)
     }
 
-    /// Leaves out the checks before `until`, unless a change is [observed](Self::observe) first.
-    pub(super) fn rest(&mut self, until: Option<Instant>) {
-        self.checks.rest(until);
+    /// Skips the checks before `until`, unless a change is [observed](Self::observe) first.
+    pub(super) fn skip(&mut self, until: Option<Instant>) {
+        self.checks.skip(until);
     }
 
     /// Records that the consumer does not hang.
@@ -174,7 +180,7 @@ impl StallDetector {
     }
 }
 
-/// The conclusions.
+/// Derives the progress.
 impl StallDetector {
     pub(super) fn progress(&self, situation: &Situation<'_>, now: Instant) -> Progress {
         match self.status {
@@ -201,7 +207,7 @@ impl StallDetector {
 
     /// Returns the next time at which the [progress](Self::progress) can change while nothing happens.
     pub(super) fn next_change(&self, situation: &Situation<'_>, now: Instant) -> Option<Instant> {
-        // The age of a call and the state of a limit matter in many ways, and neither lets a consumer rest for long.
+        // The age of a call and the state of a limit matter in many ways, and neither lets a consumer skip checks for long.
         if !situation.calls.is_empty() || situation.waits_for == Some(StallReason::RateLimit) {
             return Some(now);
         }
@@ -248,7 +254,7 @@ impl StallDetector {
     fn failures(&self, situation: &Situation<'_>, now: Instant) -> Option<Obstacle> {
         let run = self.failures.going_on(situation.calls, now)?;
         // Failures whose messages are all finished cannot become a stall by waiting.
-        (run.is_telling() && is_long(run.streak.since, run.due))
+        (run.suggests_outage() && is_long(run.streak.since, run.due))
             .then(|| Obstacle::new(StallReason::SuspectedOutage, run.streak.since, self.last_error(now)))
     }
 
@@ -333,9 +339,11 @@ impl Streak {
     ///
     /// The first success of a long job comes minutes after the end of an outage.
     pub(super) fn is_outlasted_by(&self, began: Instant, now: Instant) -> bool {
-        let patience =
-            self.last_took.saturating_add(MARGIN).min(self.last_at.saturating_duration_since(self.since));
-        began >= self.last_at && now.saturating_duration_since(began) >= patience
+        let threshold = self
+            .last_took
+            .saturating_add(RECOVERY_MARGIN)
+            .min(self.last_at.saturating_duration_since(self.since));
+        began >= self.last_at && now.saturating_duration_since(began) >= threshold
     }
 }
 
@@ -352,7 +360,7 @@ pub(super) struct FailingKey {
 
 impl FailingKey {
     pub(super) fn new(text: Option<&str>, message: &Message, error: &Cause, streak: Streak) -> Self {
-        let text = text.map(|text| crate::error::text::shorten(text, LONGEST_TEXT));
+        let text = text.map(|text| crate::error::text::shorten(text, LONGEST_KEY_TEXT));
         let (id, advice) = (message.stable_id().into_owned(), removal_advice(message));
         Self { streak, is_postponed: false, text, id, advice, error: error.clone() }
     }
@@ -374,18 +382,18 @@ impl fmt::Display for FailingKey {
     }
 }
 
-/// The failed calls of a consumer.
+/// The failed calls of a consumer. Tells failures that stall it from a bad message, and from a brief fault.
 pub(super) struct FailedCalls {
     /// The time of the last ack, or else of the start.
     acked_at: Instant,
     has_acked: bool,
-    run: Option<Run>,
+    run: Option<FailureRun>,
     /// The error and the time of the last failure.
     last: Option<(Cause, Instant)>,
 }
 
 /// The failures since the last ack.
-struct Run {
+struct FailureRun {
     streak: Streak,
     /// The time at which the last of the failed messages returns, or was dead-lettered.
     due: Instant,
@@ -393,11 +401,11 @@ struct Run {
     wasted: Duration,
     /// The key of the last failure, if the broker holds back its later messages.
     key: Option<FailingKey>,
-    /// The fingerprints of the first [`MESSAGES`] different messages that count.
-    messages: SmallVec<u64, MESSAGES>,
+    /// The fingerprints of the first [`OUTAGE_MESSAGES`] different messages that count.
+    messages: SmallVec<u64, OUTAGE_MESSAGES>,
 }
 
-impl Run {
+impl FailureRun {
     fn new(since: Instant) -> Self {
         Self {
             streak: Streak::new(since),
@@ -410,7 +418,7 @@ impl Run {
     }
 
     fn add(&mut self, message: &Message) {
-        if self.messages.len() < MESSAGES {
+        if self.messages.len() < OUTAGE_MESSAGES {
             let fingerprint = message.as_retried().fingerprint();
             if !self.messages.contains(&fingerprint) {
                 self.messages.push(fingerprint);
@@ -419,15 +427,15 @@ impl Run {
     }
 
     /// Returns true if several messages keep failing.
-    fn is_telling(&self) -> bool {
-        self.messages.len() == MESSAGES
-            && (self.calls >= CALLS || self.wasted >= WASTED)
-            && after(self.streak.since, SPAN) <= self.streak.last_at
+    fn suggests_outage(&self) -> bool {
+        self.messages.len() == OUTAGE_MESSAGES
+            && (self.calls >= OUTAGE_CALLS || self.wasted >= OUTAGE_CALL_TIME)
+            && after(self.streak.since, OUTAGE_SPAN) <= self.streak.last_at
     }
 
     /// Returns true if a call that begins at this time continues the run.
     fn covers(&self, began: Instant) -> bool {
-        began < after(self.due, MEMORY)
+        began < after(self.due, FAILURE_MEMORY)
     }
 }
 
@@ -454,7 +462,7 @@ impl FailedCalls {
         self.last = Some((failure.cause.clone(), now));
         self.run.take_if(|run| !run.covers(began));
         let since = failure.began(now).max(self.acked_at);
-        let run = self.run.get_or_insert_with(|| Run::new(since));
+        let run = self.run.get_or_insert_with(|| FailureRun::new(since));
         run.streak.extend(began, now);
         run.due = run.due.max(after(now, delay));
         run.calls = run.calls.saturating_add(1);
@@ -485,7 +493,7 @@ impl FailedCalls {
 
     /// Returns the times at which the [held key](Self::held_key) and the [failures](Self::going_on) end, if no call begins.
     fn ends(&self) -> impl Iterator<Item = Instant> {
-        self.run.iter().flat_map(|run| [after(run.due, RETRY_WAIT), after(run.due, MEMORY)])
+        self.run.iter().flat_map(|run| [after(run.due, RETRY_WAIT), after(run.due, FAILURE_MEMORY)])
     }
 
     fn acked_at(&self) -> Instant {
@@ -495,13 +503,13 @@ impl FailedCalls {
     /// Returns the last error, unless the consumer has recovered from it long ago.
     fn last_error(&self, now: Instant) -> Option<&Cause> {
         let (error, _) =
-            self.last.as_ref().filter(|(_, at)| self.run.is_some() || now < after(*at, MEMORY))?;
+            self.last.as_ref().filter(|(_, at)| self.run.is_some() || now < after(*at, FAILURE_MEMORY))?;
         Some(error)
     }
 
     /// Returns the failures since the last ack, unless they have ended. `calls` has the oldest first.
     #[inline]
-    fn going_on(&self, calls: &[RunningCall], now: Instant) -> Option<&Run> {
+    fn going_on(&self, calls: &[RunningCall], now: Instant) -> Option<&FailureRun> {
         let run = self.run.as_ref()?;
         // A call that hangs until its timeout must not look like the end of the failures.
         let goes_on = run.covers(calls.first().map_or(now, |call| call.since));
@@ -510,29 +518,33 @@ impl FailedCalls {
     }
 }
 
+/// The time of the next check for a stall.
+///
+/// Checks have a fixed interval. Those that could only repeat the last result are skipped, because each one would stop the
+/// controlled clock of a test that skips a day.
 #[derive(Clone, Copy)]
-enum Checks {
+enum CheckSchedule {
     /// The consumer is idle, and needs no timer.
     None,
     Due(Instant),
-    /// Nothing has happened since the last check. The beat goes on from `skipped`, and the next check is at `until`.
-    Resting {
+    /// Nothing has happened since the last check. The ticks count on from `skipped`, and the next check is at `until`.
+    Skipping {
         skipped: Instant,
         until: Option<Instant>,
     },
 }
 
-impl Checks {
+impl CheckSchedule {
     fn next(self) -> Option<Instant> {
         match self {
             Self::None => None,
             Self::Due(at) => Some(at),
-            Self::Resting { until, .. } => until,
+            Self::Skipping { until, .. } => until,
         }
     }
 
     fn begin(&mut self, now: Instant) {
-        *self = Self::Due(after(now, INTERVAL));
+        *self = Self::Due(after(now, CHECK_INTERVAL));
     }
 
     /// Returns true once for each check that is due.
@@ -544,24 +556,24 @@ impl Checks {
         is_due
     }
 
-    /// Leaves out the checks before `until`, or all of them.
-    fn rest(&mut self, until: Option<Instant>) {
+    /// Skips the checks before `until`, or all of them.
+    fn skip(&mut self, until: Option<Instant>) {
         if let Self::Due(skipped) = *self {
-            *self = Self::Resting { skipped, until: until.map(|until| beat(skipped, until)) };
+            *self = Self::Skipping { skipped, until: until.map(|until| tick(skipped, until)) };
         }
     }
 
-    /// Ends a rest, so that the next beat has a check.
+    /// Ends the skipping, so that the next tick has a check.
     #[cold]
     fn resume(&mut self, now: Instant) {
-        if let Self::Resting { skipped, until } = *self {
-            *self = Self::Due(beat(skipped, until.map_or(now, |until| until.min(now))));
+        if let Self::Skipping { skipped, until } = *self {
+            *self = Self::Due(tick(skipped, until.map_or(now, |until| until.min(now))));
         }
     }
 }
 
-/// Returns the first beat from `first` on that is not before `time`.
-fn beat(first: Instant, time: Instant) -> Instant {
-    let beats = time.saturating_duration_since(first).as_nanos().div_ceil(INTERVAL.as_nanos());
-    after(first, INTERVAL.saturating_mul(beats.try_into().unwrap_or(u32::MAX)))
+/// Returns the first tick from `first` on that is not before `time`.
+fn tick(first: Instant, time: Instant) -> Instant {
+    let ticks = time.saturating_duration_since(first).as_nanos().div_ceil(CHECK_INTERVAL.as_nanos());
+    after(first, CHECK_INTERVAL.saturating_mul(ticks.try_into().unwrap_or(u32::MAX)))
 }

@@ -1,7 +1,10 @@
-//! Passes the messages of the scheduler to the loop of a stream, which takes the place of the workers.
+//! Runs the scheduler for a stream of deliveries, in which the program's own loop takes the place of the workers.
 //!
-//! So a stream keeps keys in order, isolates suspects and notices a stall by the same rules as a consumer. A loop counts as one
-//! worker that is free whenever it polls its stream, however many deliveries it holds.
+//! So a stream keeps keys in order, isolates suspected poison messages and notices a stall by the same rules as a
+//! consumer. The loop counts as one worker that is free whenever it polls its stream, however many deliveries it holds.
+//!
+//! `deliveries.rs` has the public types. It gets a [`Started`] from [`StreamState::next`], gives it a verdict with
+//! `decide_result` or `decide_choice`, and must then pass it to `settle`, `settle_in_background` or `drop_delivery`.
 
 use std::slice;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +19,7 @@ use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use super::builder::Settings;
-use super::control::{Control, Reach, State};
+use super::control::{Control, State, WakeScope};
 use super::in_flight::{InFlight, Notes};
 use super::intake::{self, Intake};
 use super::keys::KeyOf;
@@ -48,14 +51,14 @@ const LOG: &str = "windlass::deliveries";
 /// While the stream may not receive, the time between two checks whether the program has closed its source.
 const CLOSE_CHECK: Duration = Duration::from_secs(1);
 
-/// The delays for a `Nack::retry` of a loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
+/// The delays for a `Nack::retry` of a stream's loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
 const RETRY_DELAYS: Backoff =
     Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
 
 /// The delay of a message whose result has requeued it before, as backpressure does.
 const REQUEUE_DELAY: Duration = Duration::from_secs(1);
 
-/// A message that has left the scheduler. If it is dropped, it stays in flight until the feed is.
+/// A message that has left the scheduler. If it is dropped, it stays in flight until the [`StreamState`] is dropped, too.
 pub(crate) struct Started(Box<InFlight>);
 
 impl Started {
@@ -73,14 +76,15 @@ impl Started {
     }
 }
 
-/// The place of a message on its way through [`Feed::next`].
+/// Scratch space for [`StreamState::next`], which saves an allocation for each message.
 #[derive(Default)]
-pub(crate) struct Buffer(Vec<Box<InFlight>>);
+pub(crate) struct ReceiveBuffer(Vec<Box<InFlight>>);
 
-/// The state that a stream shares with its deliveries.
-pub(crate) struct Feed {
+/// The state that a stream shares with its deliveries, from its first poll until its last delivery is gone.
+pub(crate) struct StreamState {
     control: Arc<Control>,
     key_of: Option<KeyOf>,
+    /// The task that renews leases, releases messages and reports stalls.
     background: Background,
     /// Has a task for each settlement that the loop does not wait for. The scheduler limits their number.
     unconfirmed: TaskTracker,
@@ -89,14 +93,15 @@ pub(crate) struct Feed {
     drops: Drops,
     /// True if the loop has dropped a delivery since it got the last one.
     has_dropped: AtomicBool,
-    /// The number of settlements in a row that have returned a circling message at once.
-    circling: AtomicU32,
+    /// The number of immediate requeues in a row of messages that keep returning. The stream backs off while it is above
+    /// 0.
+    requeue_loops: AtomicU32,
     has_checked_policy: AtomicBool,
 }
 
-impl Feed {
+impl StreamState {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
-        let (control, key_of) = Settings::for_loop(source).connect();
+        let (control, key_of) = Settings::for_stream(source).connect();
         Arc::new(Self {
             drops: Drops::new(&control.queue, Arc::clone(&control.clock)),
             control,
@@ -105,7 +110,7 @@ impl Feed {
             unconfirmed: TaskTracker::new(),
             runtime: OnceLock::new(),
             has_dropped: AtomicBool::new(false),
-            circling: AtomicU32::new(0),
+            requeue_loops: AtomicU32::new(0),
             has_checked_policy: AtomicBool::new(false),
         })
     }
@@ -122,7 +127,7 @@ impl Feed {
         let last = LastSettlements {
             queue: Arc::clone(&self.control.queue),
             unconfirmed: self.unconfirmed.clone(),
-            are_answered: false,
+            are_confirmed: false,
         };
         SourceState::of(self.source()).last_steps.run_and_wait(runtime, last_step::LONGEST_WAIT, last.wait());
     }
@@ -139,16 +144,17 @@ impl Feed {
     ///
     /// `batch` is empty before and after it, and only saves an allocation. The future is moved for each message, so its rare
     /// waits are boxed.
-    pub(crate) async fn next(&self, batch: &mut Buffer) -> Result<Started> {
-        let (control, Buffer(batch)) = (&*self.control, batch);
-        if let circling @ 1.. = self.circling.load(Relaxed) {
-            Box::pin(intake::pause(control, REQUEUE_PAUSES.delay(circling, 0))).await;
+    pub(crate) async fn next(&self, batch: &mut ReceiveBuffer) -> Result<Started> {
+        let (control, ReceiveBuffer(batch)) = (&*self.control, batch);
+        if let requeue_loops @ 1.. = self.requeue_loops.load(Relaxed) {
+            Box::pin(intake::pause(control, REQUEUE_PAUSES.delay(requeue_loops, 0))).await;
         }
         let mut last = None;
         loop {
             if batch.is_empty() {
-                self.background
-                    .keep_running(&*control.clock, || keep_house(Arc::clone(&self.control)).boxed());
+                self.background.keep_running(&*control.clock, || {
+                    run_background_tasks(Arc::clone(&self.control)).boxed()
+                });
             }
             let interrupted = control.receivers.notified();
             // Most calls begin with a receive, for which no other task waits.
@@ -156,7 +162,11 @@ impl Feed {
             let ((step, began), _) = control.update_within(
                 |state, now| (self.advance(last.take(), batch, state, now), now),
                 |(step, _)| {
-                    if is_first && matches!(step, Step::Receive(_)) { Reach::Nobody } else { Reach::All }
+                    if is_first && matches!(step, Step::Receive(_)) {
+                        WakeScope::Nobody
+                    } else {
+                        WakeScope::All
+                    }
                 },
             );
             match step {
@@ -361,23 +371,23 @@ impl Feed {
                 let count =
                     |notes: &mut Notes| notes.immediate_returns = notes.immediate_returns.saturating_add(1);
                 if state.notes.update(&in_flight.message, count).immediate_returns > FREE_RETRIES {
-                    self.circling.fetch_add(1, Relaxed);
+                    self.requeue_loops.fetch_add(1, Relaxed);
                 }
             }
-            Some(_) => self.circling.store(0, Relaxed),
+            Some(_) => self.requeue_loops.store(0, Relaxed),
             None => {
-                self.circling.store(0, Relaxed);
+                self.requeue_loops.store(0, Relaxed);
                 state.stalls.note_finished_message();
             }
         }
     }
 }
 
-impl Drop for Feed {
+impl Drop for StreamState {
     /// Returns the messages that wait for their key, or that are set aside.
     fn drop(&mut self) {
         self.background.stop();
-        tell_engine(self.source(), Reader { is_loop: false, ..self.control.rules.reader });
+        tell_engine(self.source(), Reader { is_stream: false, ..self.control.rules.reader });
         let receipts = self.control.update(|state, _| state.keeper.remove_all());
         if key_facts(self.source()).is_left_to_consumer && !receipts.is_empty() {
             // Only a release keeps their order. An engine starts it at once, and finishes it in a task of its own.
@@ -389,23 +399,23 @@ impl Drop for Feed {
     }
 }
 
-/// The settlements of a stream that has ended. Warns if the runtime shuts down before the broker has answered them.
+/// The settlements of a stream that has ended. Warns if the runtime shuts down before the broker has confirmed them.
 struct LastSettlements {
     queue: Arc<str>,
     unconfirmed: TaskTracker,
-    are_answered: bool,
+    are_confirmed: bool,
 }
 
 impl LastSettlements {
     async fn wait(mut self) {
         self.unconfirmed.wait().await;
-        self.are_answered = true;
+        self.are_confirmed = true;
     }
 }
 
 impl Drop for LastSettlements {
     fn drop(&mut self) {
-        if !self.are_answered {
+        if !self.are_confirmed {
             tracing::warn!(
                 target: LOG, queue = &*self.queue,
                 "the program has ended before the broker confirmed the last settlements of a stream, so their \
@@ -416,7 +426,7 @@ impl Drop for LastSettlements {
 }
 
 /// Does for a stream what the tasks beside the workers do for a consumer. Returns only after a panic.
-async fn keep_house(control: Arc<Control>) {
+async fn run_background_tasks(control: Arc<Control>) {
     // The end of the last runtime may have cut a release short.
     control.update(|state, _| state.scheduler.end_release());
     let tasks = join4(

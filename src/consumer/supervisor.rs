@@ -1,4 +1,4 @@
-//! Owns the tasks of a consumer. Watches them until it stops.
+//! Owns the tasks of a consumer: starts them, watches them, and ends them in a graceful shutdown.
 //!
 //! A worker that panics starts again. Any other task that dies ends the consumer with an error, and a guard sets the report
 //! even if the supervisor itself is dropped.
@@ -32,11 +32,11 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// The time limit for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
+/// The timeout for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The time limit for closing the source. The engine needs at most this long.
-const CLOSE_LIMIT: Duration = Duration::from_secs(7);
+/// The timeout for closing the source. The engine needs at most this long.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns the task that runs a consumer from its start to its report.
 pub(super) fn run(
@@ -56,7 +56,7 @@ pub(super) fn run(
             workers: JoinSet::new(),
             reporting: JoinSet::from_iter([tracked(clock, report::run(Arc::clone(control), started))]),
             releasing: JoinSet::from_iter([tracked(clock, release::run(Arc::clone(control)))]),
-            sweeping: JoinSet::from_iter([tracked(clock, losses::run(Arc::clone(control)))]),
+            renewing: JoinSet::from_iter([tracked(clock, losses::run(Arc::clone(control)))]),
             reserving: JoinSet::new(),
         };
         if !shared_limits.is_empty() {
@@ -139,7 +139,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             },
             Some(ended) = tasks.reporting.join_next() => control.fail(died("report results", ended)),
             Some(ended) = tasks.releasing.join_next() => control.fail(died("return messages", ended)),
-            Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
+            Some(ended) = tasks.renewing.join_next() => control.fail(died("renew leases", ended)),
             // This task ends by itself when the shutdown begins.
             Some(ended @ Err(_)) = tasks.reserving.join_next() => control.fail(died("reserve permits", ended)),
         }
@@ -169,16 +169,19 @@ fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
     Error::new(ErrorKind::Other, operation).with_message(text)
 }
 
-/// The tasks of a consumer.
+/// The tasks of a consumer: the workers, and those of `report.rs`, `release.rs`, `losses.rs` and `shared_limits.rs`.
 pub(super) struct Tasks {
     pub(super) workers: JoinSet<Result<()>>,
     pub(super) reporting: JoinSet<()>,
     pub(super) releasing: JoinSet<()>,
-    pub(super) sweeping: JoinSet<()>,
+    pub(super) renewing: JoinSet<()>,
     pub(super) reserving: JoinSet<()>,
 }
 
 /// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
+///
+/// Each step has a timeout. The source is closed only after the workers have ended, because closing requeues all that is
+/// unsettled.
 pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration) {
     let Control { clock, queue, .. } = control;
     let order = control.read(|state| state.scheduler.rules().order);
@@ -196,7 +199,7 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
         within(&**clock, left, control.released()).await;
     }
     let closed =
-        within(&**clock, CLOSE_LIMIT, catch_async("close", async { control.source.close().await })).await;
+        within(&**clock, CLOSE_TIMEOUT, catch_async("close", async { control.source.close().await })).await;
     let closed = closed.map_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")), Result::flatten);
     if let Err(error) = &closed {
         tracing::warn!(

@@ -32,7 +32,7 @@ pub(super) struct CallFailure {
 
 /// All that decides a settlement, besides the result and the message.
 pub(super) struct Policy<'a> {
-    /// `None` for the `nack` of a loop, which times and limits its retries by itself.
+    /// `None` for the `nack` of a stream's loop, which times and limits its retries by itself.
     pub(super) retries: Option<&'a RetryPolicy>,
     pub(super) queue: &'a str,
     pub(super) broker: Capabilities,
@@ -108,7 +108,7 @@ fn wait_for_service(
             CircuitState::Closed => None,
             // Nothing starts until the circuit closes, which can be earlier than the error says.
             CircuitState::Open => Some(Nack::requeue_now("circuit_open")),
-            // The circuit seeks a new message for its trial. This one waits as after a failure, so that it does not circle.
+            // The circuit seeks a new message for its trial. This one waits as after a failure, so that it is not requeued in a loop.
             CircuitState::HalfOpen => {
                 let delay = retries.delay(message, message, policy.broker);
                 Some(Nack::requeue_after(delay.max(*retry_after), "circuit_open"))

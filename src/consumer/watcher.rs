@@ -1,4 +1,8 @@
-//! Watches all that changes outside of the lock: the time, the readiness, the circuit breakers and the source.
+//! The task that watches all that changes outside of the consumer's lock: the time, the readiness, the circuit breakers
+//! and the source.
+//!
+//! After each change, it updates the scheduler, which has no timer of its own. It then reports in the log and in metrics
+//! when and why the consumer or stream is throttled, paused or stalled. `stall.rs` decides what a stall is.
 
 use std::future::pending;
 use std::hash::Hash;
@@ -29,29 +33,29 @@ const LOG: &str = "windlass::consumer::announcer";
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
-/// Lets the scheduler and the announcer follow each change. Never returns.
+/// Updates the scheduler and reports the status after each change. Never returns.
 pub(super) async fn run(control: &Control) {
-    let mut announcer = Announcer::new(control);
+    let mut reporter = StatusReporter::new(control);
     let (mut ready, mut source) = (control.readiness.clone(), control.source_state.clone());
     loop {
         let circuits = control.breakers.iter().map(CircuitBreaker::next_change).collect();
         let (is_check_due, now) = control.update(|state, now| (state.stalls.take_check(now), now));
         // Before the check itself, so that the next one is sure to see each change that this one misses.
         if is_check_due {
-            control.rest_checks(now);
+            control.skip_stall_checks(now);
         }
         let view = control.read(|state| state.view);
         if view.status == Status::Stopping {
             return pending().await;
         }
-        announcer.announce(view.status, is_check_due, now);
+        reporter.announce(view.status, is_check_due, now);
         tokio::select! {
             biased;
             () = control.until(|later| later != view) => {}
             () = changed(&mut ready) => {}
             () = changed(&mut source) => {}
             () = circuit_changed(circuits) => {}
-            () = reached(&*control.clock, earliest(view.deadline, announcer.deadline().filter(|at| *at > now))) => {}
+            () = reached(&*control.clock, earliest(view.deadline, reporter.deadline().filter(|at| *at > now))) => {}
         }
     }
 }
@@ -79,16 +83,17 @@ async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {
     }
 }
 
-pub(super) struct Announcer<'a> {
+/// Logs each change of the status once, and sets the gauges.
+pub(super) struct StatusReporter<'a> {
     control: &'a Control,
     /// The subject of the lines.
     name: &'static str,
-    /// The status, and whether the circuits are closed and the source is blocked, at the last look at the progress.
+    /// At the last call of `announce`: the status, whether all circuits were closed, and whether the source was blocked.
     seen: (Status, bool, bool),
     /// The queue of the suspect, if that is another one.
-    throttle: Trouble<Option<Arc<str>>>,
+    throttle: Condition<Option<Arc<str>>>,
     /// The reason, and whether the stall is a pause.
-    stall: Trouble<(StallReason, bool)>,
+    stall: Condition<(StallReason, bool)>,
     /// The reasons that count in the gauges for holding back and for stalls.
     #[cfg(feature = "metrics")]
     counted: [Option<StallReason>; 2],
@@ -97,14 +102,15 @@ pub(super) struct Announcer<'a> {
     long_calls: WarningLimit,
 }
 
-/// A trouble with a line for its beginning and one for its end. Each kind has its own limit, so that one which comes and goes
-/// hides no other.
-struct Trouble<K> {
+/// A condition with one log line for its beginning and one for its end. Each kind `K` has its own rate limit, so that one
+/// which comes and goes hides no other.
+struct Condition<K> {
+    /// The kind that holds now, and the time at which it began.
     current: Option<(K, Instant)>,
     alarms: FxHashMap<K, Alarm>,
 }
 
-impl<K: Clone + Eq + Hash> Trouble<K> {
+impl<K: Clone + Eq + Hash> Condition<K> {
     fn new() -> Self {
         Self { current: None, alarms: FxHashMap::default() }
     }
@@ -127,14 +133,14 @@ impl<K: Clone + Eq + Hash> Trouble<K> {
     }
 }
 
-impl<'a> Announcer<'a> {
+impl<'a> StatusReporter<'a> {
     pub(super) fn new(control: &'a Control) -> Self {
         Self {
             control,
-            name: if control.rules.reader.is_loop { "the delivery stream" } else { "the consumer" },
+            name: if control.rules.reader.is_stream { "the delivery stream" } else { "the consumer" },
             seen: (Status::Running, true, false),
-            throttle: Trouble::new(),
-            stall: Trouble::new(),
+            throttle: Condition::new(),
+            stall: Condition::new(),
             #[cfg(feature = "metrics")]
             counted: [None; 2],
             long_call: None,
@@ -154,7 +160,7 @@ impl<'a> Announcer<'a> {
             #[cfg(feature = "metrics")]
             self.set_gauges(status, &progress);
         }
-        // A program with a time limit has said how long a call may take.
+        // A program with a timeout has said how long a call may take.
         if is_due && self.control.rules.call_timeout.is_none() {
             self.announce_long_calls(now);
         }
@@ -224,8 +230,8 @@ impl<'a> Announcer<'a> {
             );
         }
         let Some((stall, kind @ (reason, is_pause))) = stall.zip(next) else { return };
-        // A loop has no `timeout`, so any time that it takes for a delivery may be healthy.
-        if self.control.rules.reader.is_loop && self.control.read(|state| state.scheduler.running()) > 0 {
+        // A stream's loop has no `timeout`, so any time that it takes for a delivery may be healthy.
+        if self.control.rules.reader.is_stream && self.control.read(|state| state.scheduler.running()) > 0 {
             return;
         }
         if !self.stall.raise(&kind, now.checked_sub(stall.lasted).unwrap_or(now), now) {
@@ -277,7 +283,7 @@ impl<'a> Announcer<'a> {
     #[cfg(feature = "metrics")]
     fn set_gauges(&mut self, status: Status, progress: &Progress) {
         let Control { queue, rules, .. } = self.control;
-        if rules.reader.is_loop {
+        if rules.reader.is_stream {
             return;
         }
         // Until its first long job has ended, only this tells the alerts that a consumer exists, and is not stalled.
@@ -296,7 +302,7 @@ impl<'a> Announcer<'a> {
 }
 
 #[cfg(feature = "metrics")]
-impl Drop for Announcer<'_> {
+impl Drop for StatusReporter<'_> {
     fn drop(&mut self) {
         self.set_gauges(Status::Stopped, &Progress::Stopped);
     }

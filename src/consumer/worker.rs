@@ -21,23 +21,23 @@
 //! Workers do not take several messages for themselves, although that would save the remaining lock. A handler that blocks
 //! would hold up the others of its group, and a pause could not stop them.
 //!
-//! Only `consumer/callee.rs` and the codec depend on the user's types. All other code is compiled once, in this crate.
+//! Only `consumer/erased_handler.rs` and the codec depend on the user's types. All other code is compiled once, in this crate.
 //!
 //! # The path of a message
 //!
 //! | step | runs in | with the help of |
 //! |---|---|---|
-//! | 1. A batch is fetched. | `engine/fetch.rs`, `drivers/<broker>/driver.rs` | `engine/state.rs` plans it from `pace.rs`, `budget.rs`, `parallel.rs` and `recovery.rs`. |
-//! | 2. It waits in the engine. | `engine/sweep.rs` | `engine/buffer.rs` and `delayed.rs` hold the messages, and `holds.rs` the refused retries. |
+//! | 1. A batch is fetched. | `engine/fetch.rs`, the broker's `driver.rs` in `drivers/` | `engine/state.rs` plans it from `read_ahead.rs`, `budget.rs`, `parallel_fetches.rs` and `recovery.rs`. |
+//! | 2. It waits in the engine. | `engine/sweep.rs` | `engine/buffer.rs` and `delayed.rs` hold the messages, and `retries.rs` the refused retries. |
 //! | 3. A worker receives messages. | `consumer/intake.rs`, `engine.rs`, `engine/receive.rs` | Each becomes an `InFlight` of `consumer/in_flight.rs`, with a key from `keys.rs` and a route from `handler/routes.rs`. |
 //! | 4. They wait for their turn. | `consumer/control.rs` | `consumer/scheduler.rs` decides, with the parts in `scheduler/`. `lifecycle.rs` admits and starts each message. |
-//! | 5. The payload is decoded, and the handler is called. | `consumer/call.rs`, `callee.rs`, `tempo.rs`, `handler/decoder.rs`, `guard.rs` | `handler/context.rs`, `handler/event.rs`, `consumer/running.rs` and `span.rs` describe the call. |
-//! | 6. The result becomes a settlement. | `consumer/verdict.rs` | `on_result.rs` chooses one, and `retry_policy.rs` has the delays. |
+//! | 5. The payload is decoded, and the handler is called. | `consumer/call.rs`, `callee.rs`, `timing.rs`, `handler/decoder.rs`, `guard.rs` | `handler/context.rs`, `handler/event.rs` and `consumer/running.rs` describe the call. |
+//! | 6. The result becomes a settlement. | `consumer/verdict.rs` | `on_result.rs` chooses one, and `handler/retry_policy.rs` has the delays. |
 //! | 7. The settlement reaches the broker. | `consumer/settle.rs`, `engine/settle.rs` | `engine/batches.rs` groups the actions, and `reply.rs` returns their results. |
 //! | 8. The result is reported. | `consumer/report.rs` | `consumer/log.rs`, `stall.rs` |
 //!
-//! From step 3 to step 7, `source/keeper.rs` has the receipt, and `consumer/losses.rs` runs its sweep. A message that leaves
-//! without a call goes through `consumer/release.rs` and `engine/release.rs`. In a stream, `consumer/feed.rs` replaces this
+//! From step 3 to step 7, `source/keeper.rs` has the receipt, and `consumer/losses.rs` renews its lease. A message that leaves
+//! without a call goes through `consumer/release.rs` and `engine/release.rs`. In a stream, `consumer/stream.rs` replaces this
 //! file, and the loop of the program is step 5.
 //!
 //! A message meets two locks: that of the consumer in `consumer/control.rs`, and that of the engine in `engine/shared.rs`. If
@@ -56,7 +56,7 @@ use tokio::sync::futures::Notified;
 use tokio::task::{self, yield_now};
 
 use super::call::Caller;
-use super::control::{Control, Reach, State};
+use super::control::{Control, State, WakeScope};
 use super::in_flight::InFlight;
 use super::intake::{self, Intake};
 use super::keys::KeyOf;
@@ -87,6 +87,8 @@ pub(super) struct Workers {
     pub(super) settler: Settler,
 }
 
+/// What a worker does between two holds of the lock. The scheduler counts each, so `end_activity` or the drop of the
+/// worker must end it.
 #[derive(Clone, Copy)]
 enum Activity {
     Idle,
@@ -115,7 +117,7 @@ struct Worker<'a> {
     batch: Vec<Box<InFlight>>,
     /// The gathered acks that this worker sends before it settles its `batch`.
     acks: Vec<Box<InFlight>>,
-    tempo: Tempo,
+    timing: CallTiming,
     /// The number of calls in a row whose messages all returned to the queue at once.
     requeued: u32,
 }
@@ -131,7 +133,7 @@ impl Workers {
         let task = task::id();
         control.update(|state, _| state.worker_tasks.insert(task));
         let is_ack_left_to_handler =
-            control.read(|state| Arc::clone(&state.successes.is_ack_left_to_handler));
+            control.read(|state| Arc::clone(&state.late_successes.is_ack_left_to_handler));
         let mut worker = Worker {
             task,
             shared: &self,
@@ -149,7 +151,7 @@ impl Workers {
             activity: Activity::None,
             batch: Vec::new(),
             acks: Vec::new(),
-            tempo: Tempo::new(control.clock.now()),
+            timing: CallTiming::new(control.clock.now()),
             requeued: 0,
         };
         if !pause.is_zero() {
@@ -165,14 +167,14 @@ impl Workers {
                 }
                 next
             };
-            let reach = |next: &Activity| match (last, next) {
-                (Activity::Calling { .. }, Activity::Calling { .. }) => Reach::NextCall,
-                _ => Reach::All,
+            let scope = |next: &Activity| match (last, next) {
+                (Activity::Calling { .. }, Activity::Calling { .. }) => WakeScope::NextCall,
+                _ => WakeScope::All,
             };
-            let (activity, has_woken_last) = control.update_within(advance, reach);
+            let (activity, has_woken_last) = control.update_within(advance, scope);
             // A rate limit counts on the call to begin now.
             if let Activity::Calling { is_rate_limited: false, .. } = activity {
-                worker.tempo.begin_call(has_woken_last, &*control.clock).await;
+                worker.timing.begin_call(has_woken_last, &*control.clock).await;
             }
             match activity {
                 Activity::Receiving { wanted, began } => {
@@ -204,7 +206,7 @@ impl Worker<'_> {
                 intake::end(self.control, wanted, &mut self.batch, state, now)
             }
             Activity::Calling { .. } => {
-                self.tempo.end_call(now);
+                self.timing.end_call(now);
                 lifecycle::end(self.control, &mut self.batch, state, now);
                 if self.batch.iter().all(|in_flight| in_flight.is_acked()) {
                     self.requeued = 0;
@@ -220,7 +222,7 @@ impl Worker<'_> {
     fn next_activity(&mut self, state: &mut State, now: Instant) -> Activity {
         // The next call may be a slow one. So acks stay behind only while another worker is free to send them.
         let gathers = || {
-            self.tempo.is_quick
+            self.timing.is_quick
                 && state.acks.len() < MAX_GATHERED_ACKS
                 && state.scheduler.has_spare_worker(now)
         };
@@ -233,11 +235,11 @@ impl Worker<'_> {
             }
             return Activity::Settling;
         }
-        let for_all = self.tempo.is_quick && self.control.source.watched_state().is_some();
+        let for_all = self.timing.is_quick && self.control.source.watched_state().is_some();
         match state.scheduler.next(&mut self.batch, for_all, now) {
             Step::Start => {
                 lifecycle::start(self.control, &mut self.batch, state, now);
-                self.tempo.call_began = now;
+                self.timing.call_began = now;
                 Activity::Calling { began: now, is_rate_limited: state.scheduler.rates.exist() }
             }
             Step::Receive(wanted) => Activity::Receiving { wanted, began: now },
@@ -255,7 +257,7 @@ impl Worker<'_> {
     async fn receive(&mut self, wanted: usize, began: Instant, interrupted: Notified<'_>) -> Result<()> {
         let control = self.control;
         let intake = Intake { control, key_of: self.shared.key_of.as_ref(), batch: &mut self.batch, began };
-        let Err(error) = intake.receive(wanted, interrupted, &mut self.tempo.is_quick).await else {
+        let Err(error) = intake.receive(wanted, interrupted, &mut self.timing.is_quick).await else {
             return Ok(());
         };
         control.update(|state, now| self.end_activity(state, now));
@@ -270,8 +272,8 @@ impl Worker<'_> {
         };
         {
             let mut handling = pin!(self.shared.caller.handle(&mut self.batch, &self.origin));
-            self.tempo.has_waited = poll!(handling.as_mut()).is_pending();
-            if self.tempo.has_waited {
+            self.timing.has_waited = poll!(handling.as_mut()).is_pending();
+            if self.timing.has_waited {
                 confirm(true);
                 return handling.await;
             }
@@ -288,7 +290,7 @@ impl Worker<'_> {
                 intake::pause(self.control, REQUEUE_PAUSES.delay(self.requeued, 0)).await;
             }
         }
-        self.tempo.share_thread().await;
+        self.timing.share_thread().await;
     }
 }
 
@@ -317,7 +319,11 @@ impl Drop for Worker<'_> {
     }
 }
 
-pub(super) struct Tempo {
+/// Tracks how a worker's calls behave, and keeps the worker from holding up other tasks.
+///
+/// A handler may never wait, or even block its thread. Tokio then runs no other task on that thread, and two kinds of
+/// tasks cannot move to another one: the task that was woken last, and those that have called `yield_now`.
+pub(super) struct CallTiming {
     /// True if the last call was quick, and the next messages were there.
     pub(super) is_quick: bool,
     /// True if the last call has waited for something, as most handlers do.
@@ -328,7 +334,7 @@ pub(super) struct Tempo {
     has_other_threads: bool,
 }
 
-impl Tempo {
+impl CallTiming {
     pub(super) fn new(now: Instant) -> Self {
         let has_other_threads = Handle::current().metrics().num_workers() > 1;
         Self { is_quick: false, has_waited: false, call_began: now, busy: Duration::ZERO, has_other_threads }
@@ -340,7 +346,7 @@ impl Tempo {
     /// cannot if they have just woken the last one.
     pub(super) async fn begin_call(&mut self, has_woken_last: bool, clock: &dyn Clock) {
         if self.has_other_threads && !self.has_waited && (!self.is_quick || has_woken_last) {
-            hand_over().await;
+            reschedule().await;
             self.call_began = clock.now();
         }
     }
@@ -357,7 +363,7 @@ impl Tempo {
             return;
         }
         if take(&mut self.busy) < LONG_CALL && self.has_other_threads {
-            hand_over().await;
+            reschedule().await;
         } else {
             yield_now().await;
         }
@@ -365,7 +371,7 @@ impl Tempo {
 }
 
 /// Lets the task run that this one has woken last, and puts this one where any thread can take it.
-async fn hand_over() {
+async fn reschedule() {
     let mut is_done = false;
     poll_fn(|context| {
         if replace(&mut is_done, true) {

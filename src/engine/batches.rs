@@ -1,9 +1,11 @@
-//! Groups actions into batches, and limits the size of calls that take too long.
+//! Groups settlements and renewals into batches for the driver, and limits the size of calls that take too long.
+//!
+//! Does no I/O. `settle.rs` adds the actions, and runs one task for each [`Lane`] that has some.
 
 use std::mem::swap;
 use std::time::Duration;
 
-use super::driver::{Action, CALL_LIMIT};
+use super::driver::{Action, CALL_TIMEOUT};
 
 /// The most retries and dead letters in one batch.
 ///
@@ -30,6 +32,7 @@ impl BatchSize {
         *self = Self::AtMost((size / 2).max(1));
     }
 
+    /// Doubles the limit, if a call of its full size was quick.
     pub(super) fn was_fast(&mut self, size: usize) {
         if let Self::AtMost(max) = self
             && size >= *max
@@ -45,11 +48,12 @@ const ACK_LANES: usize = 8;
 /// The shortest call that shows a distant broker. A near one gains more from larger batches than from overlapping ones.
 const DISTANT: Duration = Duration::from_millis(2);
 
-/// A sequence of batches. Acks have their own lanes, so that they never wait for a slow retry.
+/// A queue of actions that sends one batch at a time. Acks have their own lanes, so that they never wait for a slow retry.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Lane(usize);
 
 impl Lane {
+    /// The one lane for all actions but acks, so that a renewal never overtakes the retry of its message.
     pub(super) const OTHERS: Self = Self(ACK_LANES);
 }
 
@@ -66,7 +70,8 @@ impl RoundTrips {
         self.last = took;
     }
 
-    /// Returns true if the calls spend their time on the way. If the broker is busy instead, they slow each other down.
+    /// Returns true if the calls spend their time in the network. If the broker is busy instead, they slow each other
+    /// down.
     fn are_distant(&self) -> bool {
         self.shortest.is_some_and(|shortest| shortest >= DISTANT && self.last < shortest * 3 / 2)
     }
@@ -120,10 +125,10 @@ fn within_copy_limit<T>(actions: &[(T, Action)]) -> usize {
 
 impl<T, P> Batches<T, P> {
     pub(super) fn new() -> Self {
-        let line =
+        let idle_lane =
             |_| LaneState { waiting: Batch::default(), progress: Progress::Idle, size: BatchSize::Unlimited };
         Self {
-            lanes: std::array::from_fn(line),
+            lanes: std::array::from_fn(idle_lane),
             acks: Lane(0),
             round_trips: RoundTrips::default(),
             may_overlap: false,
@@ -137,7 +142,7 @@ impl<T, P> Batches<T, P> {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.lanes.iter().all(|line| line.progress == Progress::Idle)
+        self.lanes.iter().all(|state| state.progress == Progress::Idle)
     }
 
     /// Adds an action. Returns its lane if the lane was idle, and needs a task.
@@ -145,47 +150,47 @@ impl<T, P> Batches<T, P> {
     pub(super) fn push(&mut self, token: T, action: Action, value: P) -> Option<Lane> {
         let lane = if matches!(action, Action::Remove) { self.acks } else { Lane::OTHERS };
         self.settling += usize::from(is_settlement(&action));
-        let line = &mut self.lanes[lane.0];
-        line.waiting.0.push((token, action));
-        line.waiting.1.push(value);
-        (line.progress == Progress::Idle).then(|| {
-            line.progress = Progress::Due;
+        let state = &mut self.lanes[lane.0];
+        state.waiting.0.push((token, action));
+        state.waiting.1.push(value);
+        (state.progress == Progress::Idle).then(|| {
+            state.progress = Progress::Due;
             lane
         })
     }
 
     /// Ends the last batch of a lane, which `took` this long. Moves the next one into the empty `batch`, or returns false.
     pub(super) fn next(&mut self, lane: Lane, took: Duration, batch: &mut Batch<T, P>) -> bool {
-        let line = &mut self.lanes[lane.0];
-        if let Progress::Sent { actions, settlements } = line.progress {
+        let state = &mut self.lanes[lane.0];
+        if let Progress::Sent { actions, settlements } = state.progress {
             self.settling -= settlements;
             if self.may_overlap && lane != Lane::OTHERS {
                 self.round_trips.add(took);
             }
             // Some drivers give up after half of the limit.
-            if took >= CALL_LIMIT / 2 {
-                line.size.was_slow(actions);
-            } else if took < CALL_LIMIT / 4 {
-                line.size.was_fast(actions);
+            if took >= CALL_TIMEOUT / 2 {
+                state.size.was_slow(actions);
+            } else if took < CALL_TIMEOUT / 4 {
+                state.size.was_fast(actions);
             }
         }
         // The lane gets the memory of its last batch back, so a single ack allocates none.
-        swap(&mut line.waiting, batch);
+        swap(&mut state.waiting, batch);
         let (actions, values) = batch;
         if actions.is_empty() {
-            line.progress = Progress::Idle;
+            state.progress = Progress::Idle;
             return false;
         }
-        let mut size = line.size.limit(actions.len());
+        let mut size = state.size.limit(actions.len());
         let mut settlements = size;
         if lane == Lane::OTHERS {
             size = within_copy_limit(&actions[..size]);
             settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
         }
-        line.progress = Progress::Sent { actions: size, settlements };
+        state.progress = Progress::Sent { actions: size, settlements };
         if size < actions.len() {
-            line.waiting.0.extend(actions.drain(size..));
-            line.waiting.1.extend(values.drain(size..));
+            state.waiting.0.extend(actions.drain(size..));
+            state.waiting.1.extend(values.drain(size..));
         }
         if lane == self.acks && self.may_overlap && self.round_trips.are_distant() {
             self.acks = Lane((lane.0 + 1) % ACK_LANES);

@@ -1,4 +1,6 @@
-//! Converts the prefetch limit in bytes to a number of messages, from the sizes seen.
+//! Converts the prefetch limit in bytes to a number of messages, because most brokers limit a fetch only by count.
+//!
+//! Does no I/O. `fetch.rs` reports the size of each message, and `state.rs` asks how many more fit.
 
 use std::collections::VecDeque;
 
@@ -16,6 +18,7 @@ const LARGEST_FETCH: usize = 8 << 20;
 pub(super) struct Budget {
     pub(super) limits: Prefetch,
     sizes: VecDeque<usize>,
+    /// The sum of `sizes`.
     sum: usize,
 }
 

@@ -1,4 +1,8 @@
-//! Holds the deliveries of a source, from their fetch until their settlement starts.
+//! Stores the deliveries of an engine, from their fetch until their settlement starts. Does no I/O.
+//!
+//! A delivery is first *ready*, which means that it waits for `receive`, and then *in flight*. A method that returns a
+//! [`Claim`] by value hands the delivery over: the caller must settle it, or the message returns only when its lease or
+//! its connection ends.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -27,13 +31,15 @@ impl<T> Claim<T> {
     }
 }
 
-pub(super) struct Held<T> {
+/// A delivery in the buffer.
+pub(super) struct Buffered<T> {
     pub(super) message: Message,
     pub(super) claim: Claim<T>,
     size: usize,
-    /// The time of the fetch, or of the last call of [`Buffer::keep`].
+    /// The time of the fetch, or of the last call of [`Buffer::restart_waits`].
     pub(super) since: Instant,
-    /// True if the broker has an earlier attempt of the message.
+    /// True for a retry that has waited in this process. The broker has an earlier attempt, so a requeue would lose this
+    /// one.
     is_retry: bool,
 }
 
@@ -42,7 +48,7 @@ pub(super) struct Held<T> {
 /// Receipts are numbered in the order of the queue, and `ready` is sorted by them. Each entry of `held` has its slot either in
 /// `ready` or in `in_flight`, so it never moves. `bytes` is the size of all messages.
 pub(super) struct Buffer<T> {
-    held: Slab<Held<T>>,
+    held: Slab<Buffered<T>>,
     ready: VecDeque<(Receipt, usize)>,
     in_flight: FxHashMap<u64, usize>,
     bytes: usize,
@@ -69,7 +75,7 @@ impl<T> Buffer<T> {
         self.bytes
     }
 
-    fn waiting(&self) -> impl Iterator<Item = &Held<T>> {
+    fn waiting(&self) -> impl Iterator<Item = &Buffered<T>> {
         self.ready.iter().map(|(_, slot)| &self.held[*slot])
     }
 
@@ -92,11 +98,11 @@ impl<T> Buffer<T> {
     fn insert(&mut self, message: Message, claim: Claim<T>, since: Instant, is_retry: bool) -> usize {
         let size = message.size();
         self.bytes += size;
-        self.held.insert(Held { message, claim, size, since, is_retry })
+        self.held.insert(Buffered { message, claim, size, since, is_retry })
     }
 
     #[inline]
-    fn take(&mut self, slot: usize) -> Held<T> {
+    fn take(&mut self, slot: usize) -> Buffered<T> {
         self.bytes -= self.held[slot].size;
         self.held.remove(slot)
     }
@@ -108,7 +114,8 @@ impl<T> Buffer<T> {
         self.ready.push_back((receipt, slot));
     }
 
-    /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
+    /// Adds a retry that waits in this process. It counts as in flight until the caller [restores](Self::restore) it, when
+    /// it is `due`.
     pub(super) fn hold(&mut self, receipt: &Receipt, message: Message, claim: Claim<T>, due: Instant) {
         let slot = self.insert(message, claim, due, true);
         self.in_flight.insert(receipt.number(), slot);
@@ -129,7 +136,7 @@ impl<T> Buffer<T> {
     pub(super) fn deliver(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) -> Option<Delivery> {
         loop {
             let (receipt, slot) = self.ready.pop_front()?;
-            let Held { message, claim, .. } = &self.held[slot];
+            let Buffered { message, claim, .. } = &self.held[slot];
             if is_valid(claim) {
                 self.in_flight.insert(receipt.number(), slot);
                 return Some(Delivery { message: message.clone(), receipt });
@@ -163,7 +170,7 @@ impl<T> Buffer<T> {
 
     /// Removes a message in flight.
     #[inline]
-    pub(super) fn remove(&mut self, receipt: &Receipt) -> Option<Held<T>> {
+    pub(super) fn remove(&mut self, receipt: &Receipt) -> Option<Buffered<T>> {
         self.in_flight.remove(&receipt.number()).map(|slot| self.take(slot))
     }
 
@@ -177,7 +184,7 @@ impl<T> Buffer<T> {
     }
 
     /// Starts the wait of the ready messages again. Returns the numbers of their receipts.
-    pub(super) fn keep(&mut self, now: Instant) -> Vec<u64> {
+    pub(super) fn restart_waits(&mut self, now: Instant) -> Vec<u64> {
         self.ready.iter().for_each(|(_, slot)| self.held[*slot].since = now);
         self.ready.iter().map(|(receipt, _)| receipt.number()).collect()
     }
@@ -229,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_out_frees_the_bytes_of_a_message() {
+    fn each_removal_frees_the_bytes_of_a_message() {
         let mut buffer = buffer();
         let second = buffer.deliver(|claim| claim.token > 0).unwrap();
         let _third = buffer.deliver(|_| true).unwrap();
@@ -247,7 +254,7 @@ mod tests {
         let [first, second] = [(); 2].map(|()| buffer.deliver(|_| true).unwrap().receipt);
         buffer.restore(first);
         buffer.restore(second);
-        let numbers = buffer.keep(SystemClock.now()).into_iter();
+        let numbers = buffer.restart_waits(SystemClock.now()).into_iter();
         let tokens: Vec<_> = numbers.map(|number| buffer.claim(number).unwrap().token).collect();
         assert_eq!(tokens, [0, 1, 2, 3, 4]);
     }

@@ -1,34 +1,43 @@
-//! Describes a look at the broker, and decides when the next one is due.
+//! The types of a periodic [check](super::Driver::check) of the broker, and the schedule of such checks. Does no I/O.
+//!
+//! Permissions, settings and leaders change while a source is open, so its driver reads them again. `sweep.rs` runs the
+//! checks.
 
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
 use crate::clock::after;
 
-/// The time between two looks while nothing happens.
+/// The time between two checks while nothing happens.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The shortest time between two looks, however many calls fail.
-const GAP: Duration = Duration::from_secs(5);
+/// The shortest time between two checks, however many calls fail.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The argument of [`Driver::check`](super::Driver::check).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Check {
-    /// The operation for errors.
+    /// The name of the operation, for the errors that the driver creates.
     pub operation: &'static str,
-    /// True while the source opens. An error then reaches the caller. Later, it reaches the log and the health.
+    /// True while the source opens, when an error fails [`Engine::open`](super::Engine::open). A later error is logged,
+    /// and shows in the health of the source.
     pub is_first: bool,
 }
 
-/// The warnings of one [check](super::Driver::check). The engine logs each one when it appears, and not again while it lasts.
+/// The result of one [check](super::Driver::check). Start with the default, which reports nothing.
+///
+/// Report each warning in every check for as long as it applies. The engine logs it once when it appears, and again when
+/// it is gone.
 #[derive(Debug, Default)]
 pub struct Findings {
     warnings: Vec<(&'static str, String)>,
     pub(super) blockage: Option<String>,
-    /// Asks for the next look in a few seconds, to confirm a suspicion or to see the end of a fault.
+    /// Asks for the next check in a few seconds instead of a minute, to confirm a suspicion or to see the end of a fault.
+    /// Default: false.
     pub is_provisional: bool,
-    /// The time between two looks while the source has messages, if a changed setting can harm them.
+    /// A shorter time between two checks while the source holds messages. Set it if a changed setting can harm them, as a
+    /// shorter lease can. Default: none.
     pub busy_interval: Option<Duration>,
 }
 
@@ -45,13 +54,14 @@ impl Findings {
     }
 }
 
-/// The schedule of the looks of one source. At most one look runs.
+/// The schedule of the checks of one source. At most one check runs.
 pub(super) struct CheckSchedule {
-    /// The end of the last look. `None` while one runs.
+    /// The end of the last check. `None` while one runs.
     last: Option<Instant>,
+    /// True if the next check is due after [`MIN_INTERVAL`].
     is_wanted: bool,
     busy_interval: Option<Duration>,
-    /// The number of lost connections that the last look has seen. `None` if it did not reach the broker.
+    /// The number of lost connections that the last check has seen. `None` if it did not reach the broker.
     lost_connections: Option<u64>,
     /// The subjects of the warnings that have been logged, and still apply.
     subjects: Vec<&'static str>,
@@ -68,30 +78,30 @@ impl CheckSchedule {
         }
     }
 
-    /// Returns the time of the next look. `None` while one runs. `is_busy` is true while the source has messages.
+    /// Returns the time of the next check. `None` while one runs. `is_busy` is true while the source has messages.
     pub(super) fn due(&self, is_busy: bool) -> Option<Instant> {
-        let usual = if self.is_wanted { GAP } else { INTERVAL };
+        let usual = if self.is_wanted { MIN_INTERVAL } else { INTERVAL };
         let interval = self.busy_interval.filter(|_| is_busy).map_or(usual, |busy| busy.min(usual));
         self.last.map(|last| after(last, interval))
     }
 
-    /// Follows the wishes of a look for the time of the next one.
+    /// Applies what the findings ask for the time of the next check.
     pub(super) fn schedule(&mut self, findings: &Findings) {
         self.is_wanted |= findings.is_provisional;
         self.busy_interval = findings.busy_interval;
     }
 
-    /// Asks for a look soon. One that runs already does not count, because it may have missed the change.
+    /// Asks for a check soon. One that runs already does not count, because it may have missed the change.
     pub(super) fn want(&mut self) {
         self.is_wanted = true;
     }
 
-    /// Notes that the broker replies. Asks for a look if a connection was lost since the last one.
+    /// Notes that the broker replies. Asks for a check if a connection was lost since the last one.
     pub(super) fn reached(&mut self, lost_connections: u64) {
         self.is_wanted |= self.lost_connections.replace(lost_connections) != Some(lost_connections);
     }
 
-    /// Notes that the broker does not reply, so the next look waits until it is [reached](Self::reached).
+    /// Notes that the broker does not reply, so the next check waits until it is [reached](Self::reached).
     pub(super) fn lose(&mut self) {
         self.lost_connections = None;
     }

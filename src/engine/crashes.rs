@@ -1,4 +1,8 @@
-//! Adds the facts to each message that tell its own crashes from other lost deliveries.
+//! Helps the consumer to tell the crashes that a message causes from lost connections. Does no I/O.
+//!
+//! A broker raises the delivery count for both. So the engine writes the number of recently lost connections on each
+//! message, and marks those that are ahead of a prime suspect in the buffer. [`crate::source::crashes`] has the terms and
+//! the rules.
 
 use std::time::{Duration, Instant};
 
@@ -9,17 +13,21 @@ use crate::message::Message;
 /// The time without a lost connection after which the earlier ones no longer explain a count.
 const MEMORY: Duration = Duration::from_secs(3_600);
 
-pub(super) struct CrashWatch {
+/// The recent lost connections of a source, and whether its buffer may have a prime suspect.
+pub(super) struct CrashTracker {
     /// True once a copy has replaced a message with a [misleading](Self::is_misleading) count.
     pub(super) has_reset_count: bool,
-    /// The driver's number of lost connections: the last one, and that before the recent losses.
+    /// The driver's latest count of lost connections.
     lost: u64,
+    /// That count before the recent losses.
     lost_earlier: u64,
+    /// The time at which the count last changed.
     lost_at: Instant,
+    /// Saves the search of the buffer for each delivery, while it is false.
     may_hold_prime_suspect: bool,
 }
 
-impl CrashWatch {
+impl CrashTracker {
     pub(super) fn new(lost: u64, now: Instant) -> Self {
         Self { has_reset_count: false, lost, lost_earlier: lost, lost_at: now, may_hold_prime_suspect: false }
     }

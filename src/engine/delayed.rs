@@ -1,4 +1,6 @@
 //! Keeps the deliveries that wait for a point in time, because the broker did not take their settlement.
+//!
+//! Does no I/O. Add a delay through `Shared::delay`, which also schedules the sweep that ends it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,10 +10,10 @@ use super::driver::Action;
 use crate::source::Receipt;
 
 pub(super) enum Delay<T> {
-    /// An action that follows a failed one.
+    /// An action that follows a failed one, such as the requeue after a failed ack. It owns the delivery.
     Action(Claim<T>, Action),
-    /// A retry that the broker refuses. Its message stays in flight in the buffer, and takes `bytes` of memory. If a `rest`
-    /// of its delay is left at the end, the broker is asked again.
+    /// The timer of a retry that waits in this process, as after the broker has refused it. Its message stays in flight in
+    /// the buffer, and takes `bytes` of memory. If a `rest` of its delay is left at the end, the broker is asked again.
     Hold { receipt: Receipt, bytes: usize, rest: Duration },
 }
 

@@ -10,12 +10,12 @@ use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Destination, Prefetch, Settlement};
 
-/// The time limit for one call of the driver.
-pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for one call of the driver.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time limit for a call that holds messages and exceeds [`CALL_LIMIT`]. It is not dropped earlier, because its
+/// The timeout for a call that holds messages and has exceeded [`CALL_TIMEOUT`]. It is not dropped earlier, because its
 /// messages would return only when their lease or connection ends.
-pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
+pub(super) const LATE_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Fetches and settles the messages of one queue, in batches. Each built-in broker implements it, and so does
 /// [a new one](crate::guide::reference::writing_a_driver).
@@ -88,7 +88,7 @@ pub trait Driver: Send + Sync + 'static {
     /// adapts to it, and returns its warnings, or an error if the source cannot work. Must be cancel safe.
     ///
     /// If [`SourceFacts::needs_checks`] is true, the engine calls it in [`Engine::open`](super::Engine::open), after a reconnect,
-    /// after an error from the broker, and once a minute. A source that is released or has never received does not look.
+    /// after an error from the broker, and once a minute. A source that is released or has never received is not checked.
     /// After an error or a [blockage](Findings::block), an idle consumer reports a stall.
     fn check(&self, request: Check) -> impl Future<Output = Result<Findings>> + Send {
         let _ = request;
@@ -238,16 +238,17 @@ impl Fetch {
     }
 }
 
-/// The argument of [`Driver::prefetch`].
+/// The number of messages that a broker may push, as [`Driver::prefetch`] gets it.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Credit {
-    /// The number of unsettled messages that the broker may push.
+    /// The number of unsettled messages that the broker may push, including those that the source already has. 0 stops the
+    /// deliveries.
     pub count: usize,
     /// The limits of the source, for a driver that buffers messages itself, or lets the broker push more than `count`.
     pub limits: Prefetch,
-    /// Replaces `count` when the engine probes a [sorted queue](SourceFacts::sorted) for urgent messages: the driver keeps all
-    /// that was pushed, and lets the broker push this many more.
+    /// Set only for a queue that the driver reports as [sorted](SourceFacts::sorted), while the engine probes it for
+    /// urgent messages. Then ignore `count`: keep all that was pushed, and let the broker push this many more.
     pub further: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! The facts that a driver reports about its queue.
+//! The facts that a driver reports about its queue, including where it can store retries that wait in the process.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -49,22 +49,28 @@ pub struct SourceFacts {
     pub is_worth_repeating: fn(&Error) -> bool,
     /// True if the engine must call [`check`](super::Driver::check). Default: false.
     pub needs_checks: bool,
-    /// The number of connections to the broker that were lost so far. When it grows, the engine looks again. Default: 0.
+    /// The number of connections to the broker that were lost so far. When it grows, the engine checks again, and does not
+    /// take the redeliveries that follow for crashes. Default: 0.
     pub lost_connections: u64,
     /// True if the [name of the queue](super::Driver::queue_name) is that of a topic, which dead letters then record.
     /// Default: false.
     pub is_subscriber: bool,
     /// The place for retries that wait in the process. Default: none.
     pub retry_store: RetryStore,
-    /// True if the queue has a single active consumer, and so promises an order.
+    /// True if the broker delivers the queue to one consumer at a time, as with RabbitMQ's single active consumer. The
+    /// engine then avoids steps that would move a message to the end of the queue. Default: false.
     pub has_single_consumer: bool,
     /// The limits of the broker that can end the retries of a message early. Default: none.
     pub retry_limits: RetryLimits,
-    /// True if each request is billed or has a quota, so that full batches matter more than quick acks.
+    /// True if each request is billed or has a quota, as on SQS. The engine then sends one batch of acks at a time, and
+    /// prefers full batches to quick acks. Default: false.
     pub has_costly_requests: bool,
-    /// True while a recent warning about the connection explains why the broker is unreachable.
+    /// True if the driver has just logged a warning that the broker is unreachable. The engine then logs none of its own
+    /// for a fetch that fails with `Disconnected` or `Timeout`. Default: false.
     pub is_outage_logged: bool,
-    /// Set if the queue sorts by priority, and only its own order is at stake.
+    /// Set it if the queue sorts by priority, but delivers requeued messages before urgent ones, as a RabbitMQ quorum
+    /// queue does. The engine may then reorder its prefetched messages by priority, so leave it out if anything relies on
+    /// their order. Default: none.
     pub sorted: Option<SortedQueue>,
 }
 

@@ -1,4 +1,9 @@
 //! Fills the buffer from the broker.
+//!
+//! One main task carries out the steps that [`State::plan`](super::state::State::plan) returns, and ends when there are
+//! none. On brokers with small replies, extra tasks fetch beside it. Each message that the driver returns must reach the
+//! buffer or get an action, even after a timeout or during a close. Otherwise, it stays hidden until its lease or its
+//! connection ends.
 
 use std::mem::replace;
 use std::pin::pin;
@@ -8,9 +13,9 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 
 use super::buffer::Claim;
-use super::driver::{Action, CALL_LIMIT, Credit, Driver, Fetch, LATE_LIMIT};
+use super::driver::{Action, CALL_TIMEOUT, Credit, Driver, Fetch, LATE_CALL_TIMEOUT};
 use super::facts::SourceFacts;
-use super::priority_probe::{CHECK_INTERVAL, FEW};
+use super::priority_probe::{CHECK_INTERVAL, MIN_EXCESS};
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::Plan;
@@ -26,6 +31,7 @@ const FALLBACK_POLL: Duration = Duration::from_secs(1);
 const MAX_OVERSHOOT: usize = 64 << 20;
 
 impl<D: Driver> Shared<D> {
+    /// Starts the fetches for which there is room. Call this after each change that can free some.
     pub(super) fn fetch_if_needed(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if !state.is_fetching && state.room() > 0 {
             self.start_fetching(state);
@@ -33,9 +39,11 @@ impl<D: Driver> Shared<D> {
         self.start_extra_fetches(state);
     }
 
-    /// Plans again if the buffer lasts for longer than expected, because it may be a [surplus](super::priority_probe).
-    pub(super) fn check_for_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if state.buffer.ready() > FEW && after(state.pace.measured_at(), CHECK_INTERVAL) <= self.clock.now() {
+    /// Plans again if the buffer lasts for longer than expected, because it may be an [excess](super::priority_probe).
+    pub(super) fn check_for_excess(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if state.buffer.ready() > MIN_EXCESS
+            && after(state.rate.measured_at(), CHECK_INTERVAL) <= self.clock.now()
+        {
             self.start_fetching(state);
         }
     }
@@ -49,11 +57,11 @@ impl<D: Driver> Shared<D> {
     /// Starts the task that fetches messages and sets the window of the broker, unless it runs.
     pub(super) fn start_fetching(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if !replace(&mut state.is_fetching, true) {
-            if !state.parallel.has_extra() {
-                state.pace.measure(self.clock.now());
+            if !state.parallel_fetches.has_extra() {
+                state.rate.measure(self.clock.now());
             }
             state.spawn(Arc::clone(self).fetch_messages());
-            self.plan_check(state);
+            self.schedule_check(state);
         }
     }
 
@@ -64,8 +72,8 @@ impl<D: Driver> Shared<D> {
             last = Some(plan);
             let leased_at = self.clock.now();
             let mut fetch =
-                pin!(self.call("receive", || self.follow(plan, limits, after(leased_at, CALL_LIMIT))));
-            match (within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await, plan) {
+                pin!(self.call("receive", || self.run_plan(plan, limits, after(leased_at, CALL_TIMEOUT))));
+            match (within(&*self.clock, CALL_TIMEOUT, fetch.as_mut()).await, plan) {
                 (Some(Ok(_)), Plan::SetWindow(_) | Plan::StopDeliveries) => {}
                 (Some(Ok(messages)), Plan::Fetch { max, .. }) if messages.is_empty() => {
                     self.wait_for_messages(max).await;
@@ -91,7 +99,7 @@ impl<D: Driver> Shared<D> {
             tokio::task::yield_now().await;
             let leased_at = self.clock.now();
             let mut fetch = pin!(self.call("receive", || self.driver.fetch(Fetch { max, bytes })));
-            let fetched = within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await;
+            let fetched = within(&*self.clock, CALL_TIMEOUT, fetch.as_mut()).await;
             let is_late = fetched.is_none();
             let fetched = fetched.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, "receive")));
             let messages = fetched.unwrap_or_else(|error| {
@@ -101,13 +109,13 @@ impl<D: Driver> Shared<D> {
             });
             self.with(|state| {
                 if messages.is_empty() {
-                    state.parallel.end(max, 0);
+                    state.parallel_fetches.end(max, 0);
                 } else {
                     self.accept(state, max, messages, leased_at);
                     self.warn_of_overshoot(state);
                 }
                 self.fetch_if_needed(state);
-                state.parallel.end_extra();
+                state.parallel_fetches.end_extra();
                 self.start_extra_fetches(state);
                 self.progressed.notify_waiters();
             });
@@ -122,7 +130,7 @@ impl<D: Driver> Shared<D> {
         let bytes = state.buffer.bytes();
         if bytes > state.budget.limits.bytes.saturating_add(MAX_OVERSHOOT)
             && state.buffer.ready() > state.receivers.wanted
-            && !replace(&mut state.recovery.has_overshot_prefetch, true)
+            && !replace(&mut state.recovery.has_warned_of_overshoot, true)
         {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(), bytes,
@@ -132,13 +140,13 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Waits for a fetch that has exceeded its time limit, and requeues its messages.
+    /// Waits for a fetch that has exceeded its timeout, and requeues its messages.
     async fn requeue_late(
         self: &Arc<Self>,
         fetch: impl Future<Output = Result<Vec<(Message, D::Token)>>>,
         leased_at: Instant,
     ) {
-        let late = within(&*self.clock, LATE_LIMIT, fetch);
+        let late = within(&*self.clock, LATE_CALL_TIMEOUT, fetch);
         if let Some(Some(Ok(late))) = self.closing.run_until_cancelled(late).await {
             self.with(|state| {
                 // With large messages, a fetch returns far fewer than it has asked for.
@@ -165,7 +173,8 @@ impl<D: Driver> Shared<D> {
         })
     }
 
-    async fn follow(
+    /// Sets the window, and fetches if the plan says so and the `deadline` has not passed.
+    async fn run_plan(
         &self,
         plan: Plan,
         limits: Prefetch,
@@ -184,15 +193,17 @@ impl<D: Driver> Shared<D> {
         }
     }
 
+    /// Ends an empty fetch for `requested` messages. Then waits for the driver's signal or the next poll, if messages are
+    /// needed.
     async fn wait_for_messages(self: &Arc<Self>, requested: usize) {
         let interrupted = self.interrupt.notified();
         let has_room = self.with(|state| {
-            state.parallel.end(requested, 0);
+            state.parallel_fetches.end(requested, 0);
             state.marker.note_pause();
             self.note_fetched(state);
-            self.follow_keys(state, &[]);
+            self.update_keys(state, &[]);
             // Waiting can reserve messages, as a long poll of SQS does.
-            state.pace.measure_if_outdated(self.clock.now());
+            state.rate.measure_if_outdated(self.clock.now());
             state.room() > 0
         });
         if has_room {
@@ -207,7 +218,7 @@ impl<D: Driver> Shared<D> {
 
     async fn wait_for_driver(&self) {
         let Err(panic) = catch_async("wait", async { self.driver.wait().await }).await else { return };
-        if !self.with(|state| replace(&mut state.recovery.has_polled_instead, true)) {
+        if !self.with(|state| replace(&mut state.recovery.has_logged_wait_panic, true)) {
             let queue = self.driver.queue_name();
             tracing::error!(
                 target: LOG, queue, error = %Escaped(panic),
@@ -228,7 +239,8 @@ impl<D: Driver> Shared<D> {
         delay: Duration,
     ) {
         // Less than that can come from a coarse timer or another host's clock.
-        if delay > Duration::from_secs(1) && !replace(&mut state.recovery.has_delayed_again, true) {
+        if delay > Duration::from_secs(1) && !replace(&mut state.recovery.has_warned_of_early_delivery, true)
+        {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(), id = message.id(), early_by = ?delay,
                 "a delayed message has arrived early, so it is waiting again; keep `message-ttl` and `max-length` \
@@ -238,6 +250,8 @@ impl<D: Driver> Shared<D> {
         self.start(state, claim, Action::Retry { message, delay });
     }
 
+    /// Ends a fetch for `max` messages that began at `leased_at`. Adds each message to the buffer, unless the engine
+    /// settles it by itself.
     fn accept(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
@@ -246,16 +260,16 @@ impl<D: Driver> Shared<D> {
         leased_at: Instant,
     ) {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
-        state.parallel.end(max, messages.len());
+        state.parallel_fetches.end(max, messages.len());
         self.note_fetched(state);
-        self.follow_keys(state, &messages);
+        self.update_keys(state, &messages);
         self.set_blockage(None);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
-        if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
+        if now.saturating_duration_since(leased_at) < CALL_TIMEOUT / 8 {
             state.fetch_size.was_fast(max);
         }
         let is_short = state.receivers.count > 0 && messages.len() >= max;
-        state.pace.feed(now, is_short);
+        state.rate.note_fetch(now, is_short);
         let store = self.driver.facts().retry_store_for(state.budget.limits.reader);
         for (mut message, token) in messages {
             let has_headers = !message.headers().is_empty();
@@ -288,7 +302,7 @@ impl<D: Driver> Shared<D> {
                     message = message.without_origin_header();
                 }
                 let retry = self.take_stored_retry(state, store, &mut message, &claim);
-                state.surplus.note_fetched(&message);
+                state.probe.note_fetched(&message);
                 let message =
                     message.seeded_by(&*self.clock).with_attempt(attempt).with_received_at(received_at);
                 match retry {
@@ -297,10 +311,10 @@ impl<D: Driver> Shared<D> {
                 }
             }
         }
-        state.sort_surplus();
+        state.sort_excess();
         self.start_reviews(state);
-        self.watch_surplus(state, now);
-        self.plan_check(state);
+        self.schedule_excess_check(state, now);
+        self.schedule_check(state);
         self.wake_receivers(state);
     }
 
@@ -317,19 +331,19 @@ impl<D: Driver> Shared<D> {
 
     fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         state.recovery.succeed(Call::Fetch);
-        self.follow_lease(state);
+        self.update_lease(state);
         let SourceFacts { lost_connections, needs_checks, .. } = self.driver.facts();
         state.crashes.note_lost_connections(lost_connections, self.clock.now());
         if needs_checks {
             state.checks.reached(lost_connections);
-            self.plan_check(state);
+            self.schedule_check(state);
         }
     }
 
     fn fail_fetch(self: &Arc<Self>, plan: Plan, error: &Error) {
         self.with(|state| {
             if let Plan::Fetch { max, .. } = plan {
-                state.parallel.end(max, 0);
+                state.parallel_fetches.end(max, 0);
                 if error.kind() == ErrorKind::Timeout {
                     state.fetch_size.was_slow(max);
                 }
@@ -337,7 +351,7 @@ impl<D: Driver> Shared<D> {
             state.is_fetching = false;
             state.marker.note_pause();
             self.progressed.notify_waiters();
-            let until = self.record(state, Call::Fetch, error);
+            let until = self.record_failure(state, Call::Fetch, error);
             self.pause(state, until);
         });
         self.arrived.notify_waiters();

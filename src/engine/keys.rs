@@ -1,4 +1,6 @@
-//! Notices when the order of the keys is not what the program expects.
+//! Tracks the keys of a keyed queue, and warns when their order is not what the program expects.
+//!
+//! The warnings change no delivery. Their state is the `KeyTracker` of `state.rs`.
 
 use std::mem::replace;
 
@@ -9,11 +11,11 @@ use crate::message::Message;
 use crate::source::{Nack, Prefetch, Receipt};
 
 impl<D: Driver> Shared<D> {
-    /// Follows what a fetch has shown about the keys.
-    pub(super) fn follow_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
+    /// Records what a fetch has shown about the keys, and passes it on to the consumer.
+    pub(super) fn update_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
         let facts = self.driver.facts().keys;
         state.keys.are_blocking = facts.has_waiting && fetched.is_empty();
-        self.publish(state);
+        self.update_watched(state);
         let queue = self.driver.queue_name();
         let is_keyed = facts.max_per_key.is_some();
         if replace(&mut state.keys.was_keyed, is_keyed) && !is_keyed {
@@ -31,14 +33,14 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Warns once if the program itself sends a message to the end of a keyed queue. A consumer or a stream retries in place.
-    pub(super) fn check_place(&self, receipt: &Receipt, nack: &Nack) {
+    pub(super) fn warn_of_reordering(&self, receipt: &Receipt, nack: &Nack) {
         let loses_place = matches!(nack, Nack::Retry { .. } | Nack::RequeueAfter { .. })
             && self.driver.facts().keys.is_left_to_consumer;
         let is_first = || {
             self.with(|state| {
                 !state.budget.limits.reader.counts_crashes
                     && state.buffer.message(receipt).is_some_and(|message| message.key().is_some())
-                    && !replace(&mut state.keys.has_lost_place, true)
+                    && !replace(&mut state.keys.has_warned_of_reordering, true)
             })
         };
         if loses_place && is_first() {

@@ -1,4 +1,4 @@
-//! The line of the log about a dead letter.
+//! Logs dead letters.
 //!
 //! Consumers and streams log those that they have asked for. The functions here log those that the engine or a driver has
 //! moved by itself.

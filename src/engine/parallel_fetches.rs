@@ -1,11 +1,15 @@
-//! Decides how many fetches run at once, for brokers that limit the size of each.
+//! Decides how many fetches run at once, for brokers such as SQS that limit the size of each. Does no I/O.
 
-/// The running fetches. Beside the one that plans and waits, there can be extra ones.
+/// The running fetches. Beside the main one, which plans and waits for messages, there can be extra ones.
 ///
 /// Their number doubles with each round of full replies, and falls when replies are short. So a quiet queue has none.
-pub(super) struct Parallel {
+///
+/// Each [`begin`](Self::begin) needs one [`end`](Self::end), also after an error, and each extra fetch also an
+/// [`end_extra`](Self::end_extra). Otherwise, the engine waits for messages that never come.
+pub(super) struct ParallelFetches {
     /// The number of messages in a full reply.
     size: usize,
+    /// The driver's limit for extra fetches, the number that recent replies justify, and the number that run.
     max_extra: usize,
     allowed_extra: usize,
     extra: usize,
@@ -13,7 +17,7 @@ pub(super) struct Parallel {
     requested: usize,
 }
 
-impl Parallel {
+impl ParallelFetches {
     pub(super) fn new(size: usize, fetches: usize) -> Self {
         Self {
             size: size.max(1),
@@ -72,23 +76,23 @@ impl Parallel {
 mod tests {
     use std::iter::from_fn;
 
-    use super::Parallel;
+    use super::ParallelFetches;
 
     #[test]
     fn fetches_double_while_replies_are_full_and_end_when_the_queue_is_empty() {
-        let mut parallel = Parallel::new(10, 6);
+        let mut parallel_fetches = ParallelFetches::new(10, 6);
         let counts = [10, 10, 10, 10, 0, 3, 3].map(|received| {
-            let first = parallel.begin(1_000);
-            let extra: Vec<_> = from_fn(|| parallel.begin_extra(1_000)).collect();
-            assert_eq!(parallel.requested(), 10 + 10 * extra.len());
-            parallel.end(first, received);
+            let first = parallel_fetches.begin(1_000);
+            let extra: Vec<_> = from_fn(|| parallel_fetches.begin_extra(1_000)).collect();
+            assert_eq!(parallel_fetches.requested(), 10 + 10 * extra.len());
+            parallel_fetches.end(first, received);
             for max in &extra {
-                parallel.end(*max, received);
-                parallel.end_extra();
+                parallel_fetches.end(*max, received);
+                parallel_fetches.end_extra();
             }
             1 + extra.len()
         });
         assert_eq!(counts, [1, 2, 4, 6, 6, 1, 1]);
-        assert_eq!((parallel.requested(), parallel.has_extra()), (0, false));
+        assert_eq!((parallel_fetches.requested(), parallel_fetches.has_extra()), (0, false));
     }
 }

@@ -1,23 +1,24 @@
 //! Lets urgent messages overtake the prefetched ones, on a broker that cannot take those back in order. Does no I/O.
 //!
-//! If quick messages are followed by slow ones, a source has prefetched far too many. A RabbitMQ quorum queue delivers requeued
-//! messages before any priority, so returning them helps no urgent message. Nor can the source know that one will come, because
-//! every quorum queue sorts.
+//! If quick messages are followed by slow ones, a source has prefetched far too many: it has an *excess*. A RabbitMQ
+//! quorum queue delivers requeued messages before any priority, so requeuing them helps no urgent message. Nor can the
+//! source know that one will come, because every quorum queue sorts.
 //!
-//! So the source holds this surplus in its buffer, until that is used up or a [review](super::sweep) requeues it. Meanwhile, it
-//! probes the queue: it takes one further message, which is the most urgent one, and sorts the buffer.
+//! So the source keeps the excess in its buffer, until that is used up or the [sweep](super::sweep) requeues it.
+//! Meanwhile, it *probes* the queue: it takes one further message, which is the most urgent one, and sorts the buffer.
+//! `State::plan` decides when this begins and ends.
 //!
-//! After the review, an urgent message waits for all that was requeued. So a source that has seen different priorities keeps its
-//! prefetch small.
+//! After the sweep's requeue, an urgent message waits for all that was requeued. So a source that has seen different
+//! priorities keeps its prefetch small.
 
 use std::time::Duration;
 
 use crate::message::{Message, PriorityScale};
 
-/// The number of waiting messages that are never a surplus.
-pub(super) const FEW: usize = 32;
+/// Up to this number, waiting messages are never an excess.
+pub(super) const MIN_EXCESS: usize = 32;
 
-/// The number of messages that start between two probes. It bounds the wait of an urgent message, and the surplus still shrinks.
+/// The number of messages that start between two probes. It bounds the wait of an urgent message, and the excess still shrinks.
 const PROBE_INTERVAL: usize = 8;
 
 /// The time without a fetch after which a source checks whether it has become slow.
@@ -26,18 +27,23 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// The largest number of messages to buffer from a queue whose publishers use priorities.
 const MAX_AHEAD_OF_PRIORITIES: usize = 64;
 
-/// The facts about a queue that sorts by priority.
+/// The facts about a queue that sorts by priority, for [`SourceFacts::sorted`](super::SourceFacts::sorted).
+///
+/// If the handlers become slow, the engine keeps the messages that it has prefetched, and sorts them by priority. It then
+/// asks for only a few more at a time, through [`Credit::further`](super::Credit::further), so that urgent ones overtake
+/// them.
 #[derive(Debug, Clone, Copy)]
 pub struct SortedQueue {
     /// The priorities that the queue tells apart.
     pub scale: PriorityScale,
-    /// The number of messages that wait in the driver for a fetch.
+    /// The number of messages that the broker has pushed to the driver, and that no fetch has taken yet. 0 if it does not
+    /// push.
     pub pushed: usize,
 }
 
-/// What a source does with the messages that it cannot start soon.
+/// The state of the prefetched messages that a source cannot start soon.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) enum Custody {
+pub(super) enum Excess {
     /// There are none.
     #[default]
     None,
@@ -49,21 +55,22 @@ pub(super) enum Custody {
 
 /// The priorities that a source has seen, and the schedule of its probes.
 #[derive(Default)]
-pub(super) struct Surplus {
+pub(super) struct PriorityProbe {
     /// `None` while no message may overtake another.
     pub(super) scale: Option<PriorityScale>,
-    pub(super) custody: Custody,
+    pub(super) excess: Excess,
     /// The number of messages that have started since the last fetch.
     started: usize,
     /// The value of `started` at the last check.
     checked: usize,
     /// True if the last probe suggests that the queue has further messages for the front.
-    has_found: bool,
+    has_found_urgent: bool,
+    /// The priority level of the first message, and whether any later one has had another.
     first_level: Option<u8>,
     has_priorities: bool,
 }
 
-impl Surplus {
+impl PriorityProbe {
     #[inline]
     pub(super) fn count_start(&mut self) {
         self.started += 1;
@@ -71,7 +78,7 @@ impl Surplus {
 
     /// Returns true once for each [`PROBE_INTERVAL`].
     #[inline]
-    pub(super) fn takes_check(&mut self) -> bool {
+    pub(super) fn take_check(&mut self) -> bool {
         let is_due = self.scale.is_some() && self.started >= self.checked + PROBE_INTERVAL;
         if is_due {
             self.checked = self.started;
@@ -85,8 +92,8 @@ impl Surplus {
 
     /// Begins a fetch. Returns the number of further messages for a probe: while it finds urgent ones, they get all workers.
     pub(super) fn begin_fetch(&mut self) -> usize {
-        let further = if self.has_found { self.started.max(1) } else { 1 };
-        (self.started, self.checked, self.has_found) = (0, 0, false);
+        let further = if self.has_found_urgent { self.started.max(1) } else { 1 };
+        (self.started, self.checked, self.has_found_urgent) = (0, 0, false);
         further
     }
 
@@ -99,11 +106,12 @@ impl Surplus {
             self.has_priorities = *self.first_level.get_or_insert(level) != level;
         }
         // Requeued messages hide the urgent ones behind them. A retry is a new message to the queue.
-        self.has_found |= self.custody == Custody::Held && message.attempt() == 1 && message.redelivered();
+        self.has_found_urgent |=
+            self.excess == Excess::Held && message.attempt() == 1 && message.redelivered();
     }
 
-    pub(super) fn note_overtaking(&mut self) {
-        self.has_found = true;
+    pub(super) fn note_urgent_message(&mut self) {
+        self.has_found_urgent = true;
     }
 
     /// Returns the largest number of messages to buffer.

@@ -1,8 +1,12 @@
-//! Measures how fast messages are received, so that a slow consumer leaves messages to others.
+//! Decides how many messages the engine fetches ahead of `receive`. Does no I/O.
 //!
-//! If quick messages are followed by slow ones, a consumer has prefetched far too many. On the SQL brokers, Redis and BullMQ, a
-//! consumer with several workers returns this surplus after 1 s, so that other consumers can help. On other brokers, a return
-//! can use up an attempt or a delivery limit, so the surplus waits for the usual time.
+//! The number follows the measured [rate](ReceiveRate), so that a slow consumer leaves messages to others. On brokers that
+//! count deliveries, a [cap](ReadAheadCap) lowers it further. `state.rs` combines both with the prefetch limits.
+//!
+//! If quick messages are followed by slow ones, a consumer has prefetched far too many. On the SQL brokers, Redis and
+//! BullMQ, a consumer with several workers requeues this excess after 1 s, so that other consumers can help. On other
+//! brokers, a requeue can use up an attempt or a delivery limit, so the excess waits for the usual buffer timeout of
+//! `sweep.rs`.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +18,16 @@ pub(super) const MAX_AHEAD: usize = 1_000;
 /// The number of messages that may be buffered for each ack since the last measurement.
 pub(super) const GROWTH: usize = 4;
 
-/// The longest wait for messages that counts as latency of the broker. Only a longer wait lowers the measured pace.
+/// The longest wait for messages that counts as latency of the broker. Only a longer wait lowers the measured rate.
 const LONGEST_LAG: Duration = Duration::from_secs(1);
 
 /// The number of messages in flight from which a program that has settled none is taken to collect a batch.
-const COLLECTING: usize = 256;
+const COLLECTING_THRESHOLD: usize = 256;
 
-/// The number of messages that a consumer needs within `horizon`. It never exceeds [`MAX_AHEAD`].
-pub(super) struct Pace {
-    horizon: Duration,
+/// The rate at which messages are received, expressed as the number that a consumer needs within `prefetch_time`.
+pub(super) struct ReceiveRate {
+    prefetch_time: Duration,
+    /// That number, from the last measurement. It never exceeds [`MAX_AHEAD`].
     ahead: usize,
     /// The number of messages that were received since `measured_at`.
     received: usize,
@@ -35,10 +40,10 @@ pub(super) struct Pace {
     busy_until: Instant,
 }
 
-impl Pace {
-    pub(super) fn new(horizon: Duration, now: Instant) -> Self {
+impl ReceiveRate {
+    pub(super) fn new(prefetch_time: Duration, now: Instant) -> Self {
         Self {
-            horizon,
+            prefetch_time,
             ahead: 0,
             received: 0,
             acked: 0,
@@ -48,8 +53,8 @@ impl Pace {
         }
     }
 
-    pub(super) fn set_horizon(&mut self, horizon: Duration) {
-        self.horizon = horizon;
+    pub(super) fn set_prefetch_time(&mut self, prefetch_time: Duration) {
+        self.prefetch_time = prefetch_time;
     }
 
     /// Returns the number of messages to buffer.
@@ -69,13 +74,13 @@ impl Pace {
         self.acked += 1;
     }
 
-    /// Forgets the measured pace, because the consumer has become much slower.
+    /// Forgets the measured rate, because the consumer has become much slower.
     pub(super) fn restart(&mut self, now: Instant) {
-        *self = Self::new(self.horizon, now);
+        *self = Self::new(self.prefetch_time, now);
     }
 
     /// Begins a wait for messages.
-    pub(super) fn starve(&mut self, now: Instant) {
+    pub(super) fn begin_wait(&mut self, now: Instant) {
         self.starved_since.get_or_insert(now);
     }
 
@@ -84,11 +89,11 @@ impl Pace {
         self.busy_until = now;
     }
 
-    /// Notes a fetch with messages. Ends a wait for them, and leaves up to [`LONGEST_LAG`] of it out of the measured pace.
+    /// Notes a fetch with messages. Ends a wait for them, and leaves up to [`LONGEST_LAG`] of it out of the measured rate.
     ///
-    /// `is_short` is true if a receiver has waited, and the broker had all that was asked for. The pace is then measured at
+    /// `is_short` is true if a receiver has waited, and the broker had all that was asked for. The rate is then measured at
     /// once, so that it grows with each round trip, also while other messages are in flight.
-    pub(super) fn feed(&mut self, now: Instant, is_short: bool) {
+    pub(super) fn note_fetch(&mut self, now: Instant, is_short: bool) {
         let lag = self.lag(now);
         self.measured_at += lag.unwrap_or_default();
         if self.received > 0 && (lag.is_some() || is_short) {
@@ -102,7 +107,7 @@ impl Pace {
     }
 
     pub(super) fn measure_if_outdated(&mut self, now: Instant) {
-        if after(self.measured_at, self.horizon * 2) < now && self.lag(now).is_none() {
+        if after(self.measured_at, self.prefetch_time * 2) < now && self.lag(now).is_none() {
             self.measure(now);
         }
     }
@@ -113,7 +118,7 @@ impl Pace {
             let busy = self.starved_since.unwrap_or(now).saturating_duration_since(self.measured_at);
             self.busy_until = self.busy_until.max(after(now, busy));
         }
-        let needed = if elapsed < self.horizon && self.received > 0 {
+        let needed = if elapsed < self.prefetch_time && self.received > 0 {
             self.needed_after_a_moment(elapsed, now)
         } else {
             self.needed_if_received_every(elapsed)
@@ -125,32 +130,36 @@ impl Pace {
     }
 
     fn needed_if_received_every(&self, period: Duration) -> f64 {
-        self.received as f64 * self.horizon.div_duration_f64(period)
+        self.received as f64 * self.prefetch_time.div_duration_f64(period)
     }
 
-    /// Corrects a measurement that is shorter than the horizon, and so can be too high or too low.
+    /// Corrects a measurement that is shorter than `prefetch_time`, and so can be too high or too low.
     fn needed_after_a_moment(&self, elapsed: Duration, now: Instant) -> f64 {
         // Slow workers that finish together receive in a burst, which repeats only when they are free again.
         let period = elapsed.max(self.busy_until.saturating_duration_since(now));
-        // One late worker would empty the reserve, which takes several round trips to grow again. So the old pace stands for
-        // the rest of the horizon.
-        let rest = 1.0 - elapsed.div_duration_f64(self.horizon);
+        // One late worker would empty the buffer, which takes several round trips to grow again. So the old rate stands for
+        // the rest of `prefetch_time`.
+        let rest = 1.0 - elapsed.div_duration_f64(self.prefetch_time);
         self.needed_if_received_every(period).max(self.received as f64 + self.ahead as f64 * rest)
     }
 }
 
-/// The number of messages that may be buffered. `None` before the first settlement.
+/// Limits the read-ahead on brokers that count deliveries, where each message that waits too long loses an attempt.
+///
+/// The rate alone cannot show slow jobs: ten of them start within a moment, and end within a moment. So only deliveries
+/// that have ended quickly raise the cap, and each slow one halves it. The value is `None` before the first settlement.
 #[derive(Default)]
-pub(super) struct Allowance(Option<usize>);
+pub(super) struct ReadAheadCap(Option<usize>);
 
-impl Allowance {
+impl ReadAheadCap {
     pub(super) fn note_settlement(&mut self, was_quick: bool) {
         let before = self.0.unwrap_or(0);
         self.0 = Some(if was_quick { (before + GROWTH).min(MAX_AHEAD) } else { before / 2 });
     }
 
+    /// Returns the number of messages that may be buffered.
     pub(super) fn get(&self, in_flight: usize) -> usize {
-        self.0.unwrap_or(in_flight.saturating_sub(COLLECTING))
+        self.0.unwrap_or(in_flight.saturating_sub(COLLECTING_THRESHOLD))
     }
 }
 
@@ -158,82 +167,82 @@ impl Allowance {
 mod tests {
     use std::time::Duration;
 
-    use super::Pace;
+    use super::ReceiveRate;
     use crate::clock::{Clock, SystemClock};
 
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_pace_grows_in_steps_and_falls_at_once() {
+    fn the_rate_grows_in_steps_and_falls_at_once() {
         let mut now = SystemClock.now();
-        let mut pace = Pace::new(SECOND, now);
+        let mut rate = ReceiveRate::new(SECOND, now);
         let found = [10, 10, 10, 10, 10, 2, 0].map(|received| {
-            (0..received).for_each(|_| pace.count_received());
+            (0..received).for_each(|_| rate.count_received());
             now += SECOND;
-            pace.measure(now);
-            pace.ahead()
+            rate.measure(now);
+            rate.ahead()
         });
         assert_eq!(found, [1, 3, 7, 10, 10, 2, 0]);
     }
 
     #[test]
-    fn a_short_gap_lowers_the_pace_only_by_its_share() {
+    fn a_short_gap_lowers_the_rate_only_by_its_share() {
         let start = SystemClock.now();
-        let mut pace = Pace { ahead: 1_000, ..Pace::new(SECOND, start) };
+        let mut rate = ReceiveRate { ahead: 1_000, ..ReceiveRate::new(SECOND, start) };
         let found = [SECOND / 8, SECOND * 9 / 8].map(|time| {
-            pace.count_received();
-            pace.measure(start + time);
-            pace.ahead()
+            rate.count_received();
+            rate.measure(start + time);
+            rate.ahead()
         });
         assert_eq!(found, [876, 1]);
     }
 
     #[test]
-    fn acks_let_the_pace_grow_faster() {
+    fn acks_let_the_rate_grow_faster() {
         let mut now = SystemClock.now();
-        let mut pace = Pace::new(SECOND, now);
+        let mut rate = ReceiveRate::new(SECOND, now);
         let found = [16, 64, 256, 1_000].map(|handled| {
             for _ in 0..handled {
-                pace.count_received();
-                pace.count_acked();
+                rate.count_received();
+                rate.count_acked();
             }
             now += SECOND / 10;
-            pace.measure(now);
-            pace.ahead()
+            rate.measure(now);
+            rate.ahead()
         });
         assert_eq!(found, [64, 256, 1_000, 1_000]);
     }
 
     #[test]
-    fn a_burst_is_no_pace_after_the_workers_were_busy() {
+    fn a_burst_is_no_rate_after_the_workers_were_busy() {
         for (is_starved, ahead) in [(false, 16), (true, 64)] {
             let start = SystemClock.now();
-            let mut pace = Pace::new(SECOND / 10, start);
-            pace.count_received();
+            let mut rate = ReceiveRate::new(SECOND / 10, start);
+            rate.count_received();
             if is_starved {
-                pace.starve(start);
+                rate.begin_wait(start);
             }
-            pace.measure(start + SECOND * 2);
-            pace.feed(start + SECOND * 2, false);
+            rate.measure(start + SECOND * 2);
+            rate.note_fetch(start + SECOND * 2, false);
             for _ in 0..16 {
-                pace.count_acked();
-                pace.count_received();
+                rate.count_acked();
+                rate.count_received();
             }
-            pace.measure(start + SECOND * 2 + SECOND / 1_000);
-            assert_eq!(pace.ahead(), ahead);
+            rate.measure(start + SECOND * 2 + SECOND / 1_000);
+            assert_eq!(rate.ahead(), ahead);
         }
     }
 
     #[test]
-    fn only_a_long_wait_for_the_broker_lowers_the_pace() {
+    fn only_a_long_wait_for_the_broker_lowers_the_rate() {
         for (wait, ahead) in [(SECOND / 2, 1), (SECOND * 2, 0)] {
             let start = SystemClock.now();
-            let mut pace = Pace::new(SECOND / 10, start);
-            pace.count_received();
-            pace.starve(start);
-            pace.feed(start + wait, false);
-            pace.measure_if_outdated(start + wait);
-            assert_eq!(pace.ahead(), ahead);
+            let mut rate = ReceiveRate::new(SECOND / 10, start);
+            rate.count_received();
+            rate.begin_wait(start);
+            rate.note_fetch(start + wait, false);
+            rate.measure_if_outdated(start + wait);
+            assert_eq!(rate.ahead(), ahead);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Passes the messages of the buffer to the callers of `receive`.
+//! Passes the messages of the buffer to the callers of `receive`, and requeues those that get dropped without a
+//! settlement.
+//!
+//! `receive` is cancel safe: a message leaves the buffer only in the poll that returns it.
 
 use std::iter::from_fn;
 use std::pin::pin;
@@ -31,8 +34,8 @@ impl<D: Driver> Shared<D> {
             if taken.is_some() && state.runs_low() {
                 self.fetch_if_needed(state);
             }
-            if taken.is_some() && state.surplus.takes_check() {
-                self.check_for_surplus(state);
+            if taken.is_some() && state.probe.take_check() {
+                self.check_for_excess(state);
             }
             Ok(taken)
         };
@@ -107,11 +110,11 @@ impl<D: Driver> Shared<D> {
             if has_gap(state) {
                 return None;
             }
-            let State { buffer, crashes, pace, surplus, .. } = &mut **state;
+            let State { buffer, crashes, rate, probe, .. } = &mut **state;
             let mut delivery = buffer.deliver(&may_start)?;
             crashes.note_delivery(&mut delivery.message, buffer);
-            pace.count_received();
-            surplus.count_start();
+            rate.count_received();
+            probe.count_start();
             delivery.receipt.set_issuer(issuer);
             if reader.is_behind_wrapper {
                 delivery.receipt = self.guard(delivery.receipt);
@@ -136,7 +139,7 @@ impl<D: Driver> Shared<D> {
     fn begin_waiting(self: &Arc<Self>, state: &mut Locked<'_, D>, wanted: usize) {
         if self.gap()(state) {
             limited_warn!(
-                state.recovery.lost_places, self.clock.now(), target: LOG, queue = self.driver.queue_name(),
+                state.recovery.reordering_warnings, self.clock.now(), target: LOG, queue = self.driver.queue_name(),
                 "messages are being requeued and may be handled out of order, because the lease of a \
                  prefetched message expired; if this repeats, use a longer lease (`lease_ms`)"
             );
@@ -146,14 +149,14 @@ impl<D: Driver> Shared<D> {
         state.receivers.wanted += wanted;
         if state.receivers.count == 2 {
             state.receivers.have_overlapped = true;
-            state.parallel.allow(self.driver.facts().concurrent_fetches);
+            state.parallel_fetches.allow(self.driver.facts().concurrent_fetches);
         }
         // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
         if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
-            state.pace.starve(self.clock.now());
+            state.rate.begin_wait(self.clock.now());
         }
         if state.budget.limits.ordered {
-            state.pace.fill_backlog(self.clock.now());
+            state.rate.fill_backlog(self.clock.now());
         }
         self.fetch_if_needed(state);
     }
@@ -164,7 +167,11 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Guards a receipt that goes to a wrapper. The result must not be dropped with the lock of the engine held.
+    /// Applies the rule for [dropped deliveries](crate::source::Drops) to a receipt that goes to a wrapper. The result
+    /// must not be dropped with the lock of the engine held.
+    ///
+    /// A wrapper drops a delivery if its `receive` fails after the inner one, or is cancelled while it awaits something
+    /// else. Without leases, such a message would stay in flight until the source closes.
     pub(super) fn guard(self: &Arc<Self>, receipt: Receipt) -> Receipt {
         let (engine, duplicate) = (Arc::downgrade(self), receipt.duplicate());
         receipt.with_token(DropGuard::new(move || {
@@ -181,12 +188,13 @@ impl<D: Driver> Shared<D> {
         }))
     }
 
-    /// Counts the delivery as dropped that a loop still holds when it closes its source, as before `return Err(..)`.
+    /// Treats the delivery as dropped that a stream's loop still holds when it closes its source, as before `return
+    /// Err(..)`.
     ///
     /// If it holds several, nothing shows which of them has failed. Nor can the engine tell one from a retry that waits.
-    pub(super) fn end_loop(self: &Arc<Self>) {
+    pub(super) fn settle_last_delivery(self: &Arc<Self>) {
         let watched = self.watched.borrow().clone();
-        if watched.prefetch.reader.is_loop
+        if watched.prefetch.reader.is_stream
             && !watched.holds_retries
             && !watched.keys.is_left_to_consumer
             && let Some(receipt) = self.with(|state| state.buffer.only_in_flight())
@@ -195,7 +203,7 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Returns false if the message is already settled.
+    /// Nacks a dropped delivery. Returns false if it is already settled.
     fn settle_dropped(self: &Arc<Self>, receipt: Receipt) -> bool {
         let Some(message) = self.with(|state| state.buffer.message(&receipt).cloned()) else { return false };
         let watched = self.watched.borrow().clone();
@@ -211,7 +219,7 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-/// A `receive` that waits.
+/// Counts a `receive` as waiting, until it is dropped.
 struct Waiting<'a, D: Driver> {
     source: &'a Arc<Shared<D>>,
     wanted: usize,

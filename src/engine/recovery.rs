@@ -1,4 +1,6 @@
-//! Remembers failed calls of the driver, and the pauses that follow from them.
+//! Remembers failed calls of the driver, the backoff that follows from them, and which warnings were logged. Does no I/O.
+//!
+//! `Shared::record_failure` adds the failures, and `Engine::health` reports the recent ones.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +13,7 @@ use crate::error::{Error, ErrorKind};
 pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);
 
 /// The time for which `health` reports a failure, unless a later call succeeds. Must exceed [`DEAD_LETTER_DELAY`].
-const FAULT_LIMIT: Duration = Duration::from_secs(60);
+const FAULT_MEMORY: Duration = Duration::from_secs(60);
 
 /// The pauses after failures in a row.
 pub(super) const PAUSES: Backoff =
@@ -45,22 +47,23 @@ pub(super) struct Fault {
 /// The faults of a source.
 #[derive(Default)]
 pub(super) struct Recovery {
+    /// Both arrays have one entry for each kind of [`Call`].
     faults: [Option<Fault>; Call::ALL.len()],
     alarms: [Alarm; Call::ALL.len()],
-    /// The limit for the warning that a lost lease returns later messages.
-    pub(super) lost_places: WarningLimit,
+    /// The rate limit for the warning that a lost lease requeues later messages.
+    pub(super) reordering_warnings: WarningLimit,
     /// The end of a pause, in which no message is fetched or received.
     pub(super) paused_until: Option<Instant>,
     /// The last time at which a retry began to wait in this process.
     pub(super) held_at: Option<Instant>,
-    /// True after the warning that they stop the fetching.
-    pub(super) has_filled_prefetch: bool,
+    /// True after the warning that such retries have filled the prefetch, and stop the fetching.
+    pub(super) has_warned_of_full_prefetch: bool,
     /// True after the warning that a delayed message has arrived early.
-    pub(super) has_delayed_again: bool,
+    pub(super) has_warned_of_early_delivery: bool,
     /// True after the warning that concurrent fetches have exceeded the prefetch limit.
-    pub(super) has_overshot_prefetch: bool,
+    pub(super) has_warned_of_overshoot: bool,
     /// True after the error that the driver has panicked while it waited for messages.
-    pub(super) has_polled_instead: bool,
+    pub(super) has_logged_wait_panic: bool,
 }
 
 impl Recovery {
@@ -70,12 +73,12 @@ impl Recovery {
 
     /// Returns the last error, unless it is old: another consumer may have settled the message since.
     pub(super) fn recent_error(&self, call: Call, now: Instant) -> Option<&Error> {
-        self.fault(call).filter(|fault| now < after(fault.at, FAULT_LIMIT)).map(|fault| &fault.error)
+        self.fault(call).filter(|fault| now < after(fault.at, FAULT_MEMORY)).map(|fault| &fault.error)
     }
 
     /// Returns true if the failure that is about to be recorded must be logged: once for each run of failures, as soon
     /// as no other warning explains them.
-    pub(super) fn takes_warning(&mut self, call: Call, is_explained: bool, now: Instant) -> bool {
+    pub(super) fn take_warning(&mut self, call: Call, is_explained: bool, now: Instant) -> bool {
         if self.recent_error(call, now).is_none() {
             self.alarms[call as usize].clear();
         }
@@ -100,7 +103,7 @@ impl Recovery {
 
 #[cfg(test)]
 mod tests {
-    use super::{Call, FAULT_LIMIT, Recovery};
+    use super::{Call, FAULT_MEMORY, Recovery};
     use crate::clock::{Clock, SystemClock};
     use crate::error::{Error, ErrorKind};
 
@@ -113,6 +116,6 @@ mod tests {
         });
         assert_eq!(pauses, [50, 100, 200, 50]);
         assert!(recovery.recent_error(Call::Fetch, now).is_some());
-        assert!(recovery.recent_error(Call::Fetch, now + FAULT_LIMIT).is_none());
+        assert!(recovery.recent_error(Call::Fetch, now + FAULT_MEMORY).is_none());
     }
 }

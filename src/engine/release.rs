@@ -1,11 +1,15 @@
-//! Returns messages that are not received to their queue, on request and when the source closes.
+//! Returns messages to their queue: on a *release*, and when the source is closed or dropped.
+//!
+//! A release requeues the prefetched messages, and stops the fetching until the next `receive`. A close also requeues the
+//! messages in flight, and is final. Both stop the fetching before they wait for the requeues, or the source would get the
+//! same messages again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 
-use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
+use super::driver::{Action, CALL_TIMEOUT, Driver, LATE_CALL_TIMEOUT};
 use super::reply::{Reply, Results, first_error};
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
@@ -13,12 +17,13 @@ use crate::clock::{after, tracked};
 use crate::error::{Chain, Escaped, Result};
 use crate::source::{DropGuard, Receipt};
 
-/// The time limits for completing all settlements, and for that together with closing the driver.
-const FLUSH_LIMIT: Duration = Duration::from_secs(4);
-const CLOSE_LIMIT: Duration = Duration::from_secs(7);
+/// The timeout for completing all settlements during a close.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for the whole close, including that of the driver.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The longest time for which dropping a source blocks its thread.
-const BLOCKING_LIMIT: Duration = Duration::from_secs(2);
+const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<D: Driver> Shared<D> {
     /// Stops the fetching, and requeues the messages of `receipts` and the buffer, unless a `receive` starts. The future
@@ -32,7 +37,7 @@ impl<D: Driver> Shared<D> {
             }
             self.start_release(state)
         });
-        self.limit("release", CALL_LIMIT * 2, released.map(first_error))
+        self.with_timeout("release", CALL_TIMEOUT * 2, released.map(first_error))
     }
 
     pub(super) fn start_release(
@@ -75,11 +80,12 @@ impl<D: Driver> Shared<D> {
         if !self.with(|state| state.is_released()) {
             return requeued;
         }
-        let flushed = self.limit("release", LATE_LIMIT, self.call("release", || self.driver.flush()));
+        let flushed =
+            self.with_timeout("release", LATE_CALL_TIMEOUT, self.call("release", || self.driver.flush()));
         requeued.and(self.closing.run_until_cancelled(flushed).await.unwrap_or(Ok(())))
     }
 
-    /// Waits until `is_done`, or until the source is no longer released. The awaited tasks have time limits.
+    /// Waits until `is_done`, or until the source is no longer released. The awaited tasks have timeouts.
     async fn released_until(&self, is_done: impl Fn(&State<D::Token>) -> bool) {
         loop {
             let progressed = self.progressed.notified();
@@ -96,8 +102,8 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn close_once(self: &Arc<Self>) -> Result<()> {
-        let end = after(self.clock.now(), CLOSE_LIMIT);
-        self.end_loop();
+        let end = after(self.clock.now(), CLOSE_TIMEOUT);
+        self.settle_last_delivery();
         self.flush_marker().await;
         self.with(|state| {
             if !state.is_closing() {
@@ -113,9 +119,9 @@ impl<D: Driver> Shared<D> {
             waiting.notify_waiters();
         }
         self.tasks.close();
-        let flushed = self.limit("close", FLUSH_LIMIT, self.tasks.wait().map(Ok)).await;
+        let flushed = self.with_timeout("close", FLUSH_TIMEOUT, self.tasks.wait().map(Ok)).await;
         let left = end.saturating_duration_since(self.clock.now());
-        let closed = self.limit("close", left, self.call("close", || self.driver.close())).await;
+        let closed = self.with_timeout("close", left, self.call("close", || self.driver.close())).await;
         let settled = self.with(|state| match &state.phase {
             Phase::Closing { error: Some(error) } => Err(error.clone()),
             _ => Ok(()),
@@ -124,30 +130,31 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-/// Closes the source in a task.
+/// Closes a source that the program has dropped without closing it, in a task.
 ///
 /// When `main` returns, its runtime drops that task, and prefetched messages stay hidden until their lease ends. So this
 /// call waits for the task, unless it runs in a task itself.
 ///
-/// The task of a loop waits, too, because `main` may only be waiting for its end. Some brokers get the last acks when the
-/// source closes, and without the last settlement, a broker would count a crash. The queue of a subscriber ends anyway.
+/// The task of a stream's loop waits, too, because `main` may only be waiting for its end. Some brokers get the last acks
+/// when the source closes, and without the last settlement, a broker would count a crash. The queue of a subscriber ends
+/// anyway.
 pub(super) fn close_dropped<D: Driver>(shared: &Arc<Shared<D>>) {
     let Some(runtime) = shared.runtime().filter(|_| !shared.closed.initialized()) else { return };
-    let (messages, has_served_loop) =
-        shared.with(|state| (state.buffer.len() + state.batches.settling(), state.has_served_loop));
+    let (messages, has_served_stream) =
+        shared.with(|state| (state.buffer.len() + state.batches.settling(), state.has_served_stream));
     let closing = tracked(&*shared.clock, Closing { shared: Arc::clone(shared), messages }.run());
     let has_received = shared.runtime.get().is_some();
     let may_end_main =
-        tokio::task::try_id().is_none() || has_served_loop && !shared.driver.facts().is_subscriber;
+        tokio::task::try_id().is_none() || has_served_stream && !shared.driver.facts().is_subscriber;
     if has_received && may_end_main {
         let last_steps = Arc::clone(&shared.watched.borrow().last_steps);
-        last_steps.run_and_wait(&runtime, BLOCKING_LIMIT, closing);
+        last_steps.run_and_wait(&runtime, DROP_TIMEOUT, closing);
     } else {
         runtime.spawn(closing);
     }
 }
 
-/// The state of the task. It logs a warning if the runtime drops it too early.
+/// The task that closes a dropped source. It logs a warning if the runtime drops it too early.
 struct Closing<D: Driver> {
     shared: Arc<Shared<D>>,
     /// The number of messages that the source held when it was dropped.

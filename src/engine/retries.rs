@@ -1,8 +1,11 @@
-//! Stores the retries that wait in this process, so that the next process continues them.
+//! Handles the retries that wait in this process instead of the broker.
 //!
-//! Such a message stays unsettled, and returns to its queue when the process ends. Without a record of its failures, its
-//! attempts would start again at each deploy, and it might never become a dead letter. No settlement depends on that record:
-//! if it is lost, the message only gets further attempts.
+//! There are two kinds. An ordered consumer retries *in place*, so that later messages of the key cannot overtake. And the
+//! engine *holds* a retry that the broker refuses to schedule.
+//!
+//! Such a message stays unsettled, and returns to its queue when the process ends. So its attempt is stored in the
+//! driver's [`RetryStore`]. Otherwise, its attempts would start again at each deploy, and it might never become a dead
+//! letter. No settlement depends on that record: if it is lost, the message only gets further attempts.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::buffer::Claim;
 use super::delayed::{Delay, Delayed};
-use super::driver::{Action, CALL_LIMIT, Driver};
+use super::driver::{Action, CALL_TIMEOUT, Driver};
 use super::facts::{RetryStore, WaitingRetry};
 use super::recovery::is_unreachable;
 use super::reply::Reply;
@@ -22,11 +25,11 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, Reader, Receipt, RetryInPlace};
 
-/// The time limit for reading the marker. Fetched messages wait meanwhile.
-const READ_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for reading the marker. Fetched messages wait meanwhile.
+const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which a release or a close waits for the marker, which the next process reads when the messages return.
-const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const MARKER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a write, in which further changes gather. A crash loses those.
 const WRITE_PAUSE: Duration = Duration::from_millis(250);
@@ -39,17 +42,18 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(600);
 const HOLD_OVERHEAD: usize = 2_048;
 
 /// After a transient refusal, the time until the broker is asked again.
-const NEXT_OFFER: Duration = Duration::from_secs(30);
+const RESEND_DELAY: Duration = Duration::from_secs(30);
 
 /// The time without a refused retry after which the next one gets a warning again.
-const QUIET: Duration = Duration::from_secs(600);
+const REFUSAL_WARNING_GAP: Duration = Duration::from_secs(600);
 
+/// Holds the retries that the broker refuses.
 impl<D: Driver> Shared<D> {
     /// Holds a message for its delay, or until the broker is asked again.
     ///
     /// The delivery stays unsettled, and counts as in flight. So it returns to the queue if the source ends. While such
     /// messages exceed the limit in bytes, the source fetches nothing.
-    pub(super) fn hold(
+    pub(super) fn hold_retry(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         claim: Claim<D::Token>,
@@ -59,7 +63,9 @@ impl<D: Driver> Shared<D> {
         let (queue, now) = (self.driver.queue_name(), self.clock.now());
         // A refused dead letter has its own warning.
         let is_retry = DeadLetter::pending(&message).is_none();
-        if is_retry && state.recovery.held_at.replace(now).is_none_or(|last| after(last, QUIET) <= now) {
+        if is_retry
+            && state.recovery.held_at.replace(now).is_none_or(|last| after(last, REFUSAL_WARNING_GAP) <= now)
+        {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
                 "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
@@ -68,7 +74,7 @@ impl<D: Driver> Shared<D> {
             );
         }
         self.driver.set_in_use(&claim.token, false);
-        let wait = if refusal.is_transient() { delay.min(NEXT_OFFER) } else { delay };
+        let wait = if refusal.is_transient() { delay.min(RESEND_DELAY) } else { delay };
         let (receipt, retry) =
             (Receipt::new(), RetryInPlace { attempt: message.attempt(), due: after(now, delay) });
         let message = message.without_origin_header().with_unsettled_deliveries(0);
@@ -80,7 +86,7 @@ impl<D: Driver> Shared<D> {
         // At once, because the broker may have stored an earlier try of this retry, whose reply was lost.
         self.renew(state, receipt.number(), Reply::Unwanted);
         if state.delayed.held_bytes() > state.budget.limits.bytes
-            && !replace(&mut state.recovery.has_filled_prefetch, true)
+            && !replace(&mut state.recovery.has_warned_of_full_prefetch, true)
         {
             tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(refusal)),
@@ -103,7 +109,7 @@ impl<D: Driver> Shared<D> {
         state.buffer.hold(&receipt, message, claim, end);
         self.delay(state, end, Delay::Hold { receipt, bytes, rest });
         self.start_reviews(state);
-        self.publish(state);
+        self.update_watched(state);
     }
 
     /// Makes a held message ready, or returns the action that offers it to the broker again.
@@ -147,7 +153,7 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-/// Follows the deliveries.
+/// Stores the attempts of deliveries, and restores them on a redelivery.
 impl<D: Driver> Shared<D> {
     /// Stores the next attempt of a delivery. Returns true if its next delivery in this source is sure to continue with it.
     pub(super) fn store_retry(
@@ -278,7 +284,7 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn read_marker(&self) {
-        let read = self.limit("read retries", READ_LIMIT, async {
+        let read = self.with_timeout("read retries", MARKER_READ_TIMEOUT, async {
             let _guard = self.marker_access.lock().await;
             let stored = self.call("read retries", || self.driver.read_retry_marker()).await?;
             self.with(|state| state.marker.read(&stored, self.clock.now(), self.clock.wall()));
@@ -309,11 +315,11 @@ impl<D: Driver> Shared<D> {
             state.marker.is_writing = !state.marker.changes().is_empty();
             state.marker.is_writing
         }) {
-            let written = self.limit("store retries", CALL_LIMIT, self.write_changes()).await;
+            let written = self.with_timeout("store retries", CALL_TIMEOUT, self.write_changes()).await;
             self.with(|state| {
                 state.marker.failure = written.clone().err();
                 self.warn_about_marker(state);
-                self.publish(state);
+                self.update_watched(state);
             });
             self.progressed.notify_waiters();
             match written {
@@ -371,7 +377,7 @@ impl<D: Driver> Shared<D> {
                 progressed.await;
             }
         };
-        Box::pin(within(&*self.clock, FLUSH_LIMIT, flushed)).await;
+        Box::pin(within(&*self.clock, MARKER_FLUSH_TIMEOUT, flushed)).await;
     }
 }
 

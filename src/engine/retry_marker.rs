@@ -1,4 +1,5 @@
-//! The contents of a [retry marker](super::RetryStore::Marker), and the deliveries that they belong to. Does no I/O.
+//! The contents of a [retry marker](super::RetryStore::Marker): one value for each queue, which stores the attempts of the
+//! retries that wait in a process. Does no I/O. `retries.rs` reads and writes it through the driver.
 //!
 //! A marker has one line for each retry: the [name](Message::lasting_name) of its message in hexadecimal, the attempt, and
 //! the Unix time in milliseconds at which that is due. Other lines are ignored.
@@ -28,11 +29,13 @@ const MAX_LINES: usize = 70_000;
 /// The shortest time between two reads. The messages of a process that stops arrive in many fetches.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The [hash](Message::lasting_name) by which a message is recognized in its next delivery.
 type Name = u128;
 
 /// The lines to write, and with `None` those to remove.
 pub(super) type Changes = HashMap<Name, Option<WaitingRetry>>;
 
+/// One retry in the marker. It is *free* while no delivery of this source holds it.
 struct Line {
     retry: WaitingRetry,
     /// The number of the receipt with which this source holds the message.
@@ -62,7 +65,7 @@ pub(super) struct RetryMarker {
     pub(super) has_warned: bool,
 }
 
-/// Follows the deliveries.
+/// Matches lines with deliveries.
 impl RetryMarker {
     /// Notes a moment without deliveries, in which another process may have taken over.
     pub(super) fn note_pause(&mut self) {
@@ -141,7 +144,7 @@ impl RetryMarker {
     }
 }
 
-/// Follows the broker.
+/// Keeps the lines in step with the stored marker.
 impl RetryMarker {
     /// Returns true if the marker must be read before the messages of a fetch are delivered.
     ///

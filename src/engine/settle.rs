@@ -1,4 +1,8 @@
-//! Sends settlements and renewals to the broker in batches, and follows up those that fail.
+//! Sends settlements and lease renewals to the broker in batches, and follows up those that fail.
+//!
+//! A settlement moves its delivery from the buffer into a lane of `batches.rs`. The task of that lane calls the driver,
+//! and passes each result to the caller through `reply.rs`. After a failure, `follow_up` must give the delivery a next
+//! action for as long as this source owns it. Otherwise, the message stays hidden until its lease or its connection ends.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -9,9 +13,9 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 
 use super::batches::{Batch, Lane};
-use super::buffer::{Claim, Held};
+use super::buffer::{Buffered, Claim};
 use super::delayed::Delay;
-use super::driver::{Action, CALL_LIMIT, Driver};
+use super::driver::{Action, CALL_TIMEOUT, Driver};
 use super::log;
 use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES, is_unreachable};
 use super::reply::{Reply, Results, first_error};
@@ -26,8 +30,9 @@ use crate::source::{DeadLetter, Loss, Nack, Receipt, Settlement};
 /// The pause before a dead letter is sent again that could neither be moved nor delayed. Other messages go on.
 const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);
 
-/// The limits for the calls for one batch. Without a connection, they come in pairs.
+/// The most calls of the driver for one batch while the broker is busy.
 const MAX_BUSY_CALLS: u32 = 8;
+/// The same limit without a connection. Those calls come in pairs, because [`Shared::call`] repeats each once.
 const MAX_DISCONNECTED_CALLS: u32 = 10;
 
 impl<D: Driver> Shared<D> {
@@ -41,15 +46,16 @@ impl<D: Driver> Shared<D> {
         let mut stale = Vec::new();
         let started = self.with(|state| {
             let (owns, mut last) = (self.ownership(), None);
-            for (place, receipt) in receipts.iter().enumerate() {
-                let Some(Held { message, claim, since, .. }) =
+            for (index, receipt) in receipts.iter().enumerate() {
+                let Some(Buffered { message, claim, since, .. }) =
                     state.buffer.remove(receipt).filter(|held| owns(&held.claim))
                 else {
-                    stale.push((place, self.stale(operation)));
+                    stale.push((index, self.stale(operation)));
                     continue;
                 };
-                if let Some(allowance) = &mut state.allowance {
-                    allowance.note_settlement(self.clock.now() < after(since, self.patience() / 2));
+                if let Some(read_ahead_cap) = &mut state.read_ahead_cap {
+                    read_ahead_cap
+                        .note_settlement(self.clock.now() < after(since, self.buffer_timeout() / 2));
                 }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 if let Settlement::Nack(nack) = settlement
@@ -83,8 +89,8 @@ impl<D: Driver> Shared<D> {
             started
         });
         started.map(|mut results| {
-            for (place, error) in stale {
-                results.insert(place, Err(error));
+            for (index, error) in stale {
+                results.insert(index, Err(error));
             }
             results
         })
@@ -96,6 +102,7 @@ impl<D: Driver> Shared<D> {
         if self.driver.has_timed_out() { Loss::ConsumerTimeout.explain(error) } else { error }
     }
 
+    /// Returns the driver's action for a nack, with the copy of the message that a retry or a dead letter stores.
     fn action(&self, state: &mut Locked<'_, D>, message: Message, nack: &Nack) -> Action {
         match *nack {
             Nack::Retry { delay, ref cause } => {
@@ -211,7 +218,7 @@ impl<D: Driver> Shared<D> {
         pending: Pending,
     ) {
         match &mut action {
-            Action::Remove => state.pace.count_acked(),
+            Action::Remove => state.rate.count_acked(),
             Action::Retry { message, .. } | Action::DeadLetter(message) => {
                 *message = message.clone().with_id_origin()
             }
@@ -226,7 +233,7 @@ impl<D: Driver> Shared<D> {
     async fn run_lane(self: Arc<Self>, lane: Lane) {
         if let Err(panic) = catch_async("settle", self.settle_batches(lane)).await {
             self.with(|state| while state.batches.next(lane, Duration::ZERO, &mut Batch::default()) {});
-            self.give_up(panic);
+            self.fail_permanently(panic);
         }
     }
 
@@ -244,7 +251,7 @@ impl<D: Driver> Shared<D> {
         }) {
             let (actions, pending) = &mut batch;
             let started = self.clock.now();
-            let mut results = self.carry_out(&self.for_driver(actions), started).await;
+            let mut results = self.send_batch(&self.for_driver(actions), started).await;
             took = self.clock.now().saturating_duration_since(started);
             if lane != Lane::OTHERS && results.iter().all(Result::is_ok) {
                 self.with(|state| state.recovery.succeed(Call::Settle));
@@ -304,16 +311,16 @@ impl<D: Driver> Shared<D> {
 
     /// Calls the driver, and repeats actions for about 5 s while the connection is lost or the broker is busy. Returns
     /// one result for each action, even if the driver did not.
-    async fn carry_out(&self, actions: &[(D::Token, Action)], started: Instant) -> Vec<Result<()>> {
+    async fn send_batch(&self, actions: &[(D::Token, Action)], started: Instant) -> Vec<Result<()>> {
         let mut calls = 0;
         let settled =
-            within(&*self.clock, CALL_LIMIT, pin!(self.settle_connected(actions, &mut calls))).await;
+            within(&*self.clock, CALL_TIMEOUT, pin!(self.settle_connected(actions, &mut calls))).await;
         let Some(mut results) = settled else {
             return vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()];
         };
         if results.iter().any(Result::is_err) {
             // The box keeps the task of each lane small.
-            Box::pin(self.repeat(actions, &mut results, calls, after(started, CALL_LIMIT))).await;
+            Box::pin(self.repeat(actions, &mut results, calls, after(started, CALL_TIMEOUT))).await;
         }
         results
     }
@@ -403,7 +410,8 @@ impl<D: Driver> Shared<D> {
                 _ => {}
             }
             let claim = Claim::new(token, pending.leased_at);
-            let Some(error) = self.note(state, &action, result).filter(|_| self.ownership()(&claim)).cloned()
+            let Some(error) =
+                self.note_result(state, &action, result).filter(|_| self.ownership()(&claim)).cloned()
             else {
                 continue;
             };
@@ -413,14 +421,14 @@ impl<D: Driver> Shared<D> {
                 && (is_unreachable(&error) || self.is_worth_repeating(&error));
             match action {
                 Action::DeadLetter(letter) if !self.discards() => {
-                    self.record(state, Call::DeadLetter, &error);
+                    self.record_failure(state, Call::DeadLetter, &error);
                     let message = DeadLetter::mark_pending(letter);
                     self.start(state, claim, Action::Retry { message, delay: DEAD_LETTER_DELAY });
                     continue;
                 }
                 Action::Requeue if state.is_closing() => continue, // closing the driver returns the message
                 Action::Retry { message, delay } if is_refused && !state.is_closing() => {
-                    self.hold(state, claim, (message, delay), &error);
+                    self.hold_retry(state, claim, (message, delay), &error);
                     *result = Ok(());
                     continue;
                 }
@@ -439,7 +447,7 @@ impl<D: Driver> Shared<D> {
             last_error = Some(error);
         }
         let Some(error) = last_error else { return };
-        let until = self.record(state, Call::Settle, &error);
+        let until = self.record_failure(state, Call::Settle, &error);
         for (claim, action) in failed {
             self.pause(state, until);
             self.delay(state, until, Delay::Action(claim, action));
@@ -447,7 +455,7 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Notes the result of an action. Returns its error if the message may still need a settlement.
-    fn note<'a>(
+    fn note_result<'a>(
         &self,
         state: &mut Locked<'_, D>,
         action: &Action,

@@ -20,8 +20,8 @@ use tokio_util::task::TaskTracker;
 use super::buffer::Claim;
 use super::driver::Driver;
 use super::facts::RetryStore;
-use super::parallel_fetches::Parallel;
-use super::read_ahead::Allowance;
+use super::parallel_fetches::ParallelFetches;
+use super::read_ahead::ReadAheadCap;
 use super::recovery::{Call, is_unreachable};
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
@@ -34,6 +34,8 @@ use crate::source::{Capabilities, Destination, Drops, Receipt, SourceState};
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
 
+/// All that an [`Engine`](super::Engine) and its tasks share. Each operation adds its methods in a file of its own, such
+/// as `fetch.rs`.
 pub(super) struct Shared<D: Driver> {
     pub(super) driver: D,
     /// The capabilities at the start. Only the length of the lease changes, and `lease` has the current one.
@@ -44,7 +46,7 @@ pub(super) struct Shared<D: Driver> {
     state: Mutex<State<D::Token>>,
     /// Wakes `receive` calls that wait.
     pub(super) arrived: Notify,
-    /// Interrupts the wait for messages.
+    /// Interrupts the fetch task while it waits for messages.
     pub(super) interrupt: Notify,
     /// Wakes a release when a task has ended, or the phase has changed.
     pub(super) progressed: Notify,
@@ -54,14 +56,17 @@ pub(super) struct Shared<D: Driver> {
     pub(super) write_marker_now: Notify,
     /// Held while the retry marker is read or written, because a write can hide it.
     pub(super) marker_access: tokio::sync::Mutex<()>,
-    /// Ends the waits of tasks.
+    /// Cancelled when the source closes, which ends the waits of its tasks.
     pub(super) closing: CancellationToken,
     /// The runtime of the first `receive`, which runs all tasks.
     pub(super) runtime: OnceLock<Handle>,
+    /// All tasks, so that closing can wait for them.
     pub(super) tasks: TaskTracker,
+    /// The result of the first close, which later ones return.
     pub(super) closed: OnceCell<Result<()>>,
     /// The state for the consumer or the stream. Its lock is the innermost one.
     pub(super) watched: watch::Sender<SourceState>,
+    /// Counts the deliveries that were dropped without a settlement.
     pub(super) drops: Drops,
     pub(super) wrapper_warnings: WarningLimit,
     this: Weak<Self>,
@@ -77,14 +82,14 @@ pub(super) struct Locked<'a, D: Driver> {
 type Tasks = SmallVec<BoxFuture<'static, ()>, 1>;
 
 impl<D: Driver> Locked<'_, D> {
-    /// Adds a task. Closing waits for it, and its panic [ends the receiving](Shared::give_up).
+    /// Adds a task. Closing waits for it, and its panic [ends the receiving](Shared::fail_permanently).
     pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         let shared = Weak::clone(&self.shared.this);
         let watched = catch_async("run source", task).map(move |ended| {
             if let Err(panic) = ended
                 && let Some(shared) = shared.upgrade()
             {
-                shared.give_up(panic);
+                shared.fail_permanently(panic);
             }
         });
         self.tasks.push(Box::pin(self.shared.tasks.track_future(watched)));
@@ -109,12 +114,18 @@ impl<D: Driver> Shared<D> {
     pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Arc<Self> {
         let facts = driver.facts();
         let fetches = if facts.fetches_keep_order { facts.concurrent_fetches } else { 1 };
-        let (parallel, capabilities) = (Parallel::new(facts.largest_fetch, fetches), facts.capabilities);
+        let (parallel_fetches, capabilities) =
+            (ParallelFetches::new(facts.largest_fetch, fetches), facts.capabilities);
         // The attempts of a dead letter are in its record.
         let is_requeue_free = capabilities.exact_attempts || is_dead_letter_queue(driver.queue_name());
-        let allowance = (!is_requeue_free).then(Allowance::default);
-        let mut state =
-            State::new(facts.prefetch_time, parallel, allowance, facts.lost_connections, clock.now());
+        let read_ahead_cap = (!is_requeue_free).then(ReadAheadCap::default);
+        let mut state = State::new(
+            facts.prefetch_time,
+            parallel_fetches,
+            read_ahead_cap,
+            facts.lost_connections,
+            clock.now(),
+        );
         state.budget.limits.ordered = facts.keys.is_left_to_consumer;
         let shared = Arc::new_cyclic(|this| Self {
             watched: watch::Sender::new(Self::first_state(Weak::clone(this), capabilities)),
@@ -137,7 +148,7 @@ impl<D: Driver> Shared<D> {
             closed: OnceCell::new(),
             this: Weak::clone(this),
         });
-        shared.with(|state| shared.publish(state));
+        shared.with(|state| shared.update_watched(state));
         shared
     }
 
@@ -158,8 +169,8 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Brings the watched state up to date. Call this after each fetch, look and sweep, and after new limits.
-    pub(super) fn publish(&self, state: &mut State<D::Token>) {
+    /// Copies the state that the consumer watches. Call this after each fetch, check and sweep, and after new limits.
+    pub(super) fn update_watched(&self, state: &mut State<D::Token>) {
         let (facts, lease) = (self.driver.facts(), self.lease.get());
         let has_keys = state.budget.limits.ordered || facts.keys.max_per_key.is_some();
         state.batches.may_overlap = has_keys && !facts.has_costly_requests;
@@ -187,6 +198,8 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Runs `work` on the locked state. Then polls each task that it added, and spawns those that have to wait.
+    ///
+    /// The lock is not reentrant, so `work` must not call this again.
     pub(super) fn with<R>(&self, work: impl FnOnce(&mut Locked<'_, D>) -> R) -> R {
         let mut tasks = Tasks::new();
         let result = {
@@ -210,7 +223,7 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Lets each `receive` fail for good. A task has died in the middle of its work, so no other one can continue it.
-    pub(super) fn give_up(&self, panic: Error) {
+    pub(super) fn fail_permanently(&self, panic: Error) {
         let queue = self.driver.queue_name();
         tracing::error!(
             target: LOG, queue, error = %Escaped(&panic),
@@ -245,11 +258,16 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Records a failure, and logs the first one of its kind. Returns the time for the next try.
-    pub(super) fn record(self: &Arc<Self>, state: &mut Locked<'_, D>, call: Call, error: &Error) -> Instant {
+    pub(super) fn record_failure(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        call: Call,
+        error: &Error,
+    ) -> Instant {
         let now = self.clock.now();
         let is_fetch = matches!(call, Call::Fetch);
         let is_explained = is_fetch && is_unreachable(error) && self.driver.facts().is_outage_logged;
-        if state.recovery.takes_warning(call, is_explained, now)
+        if state.recovery.take_warning(call, is_explained, now)
             && (!is_fetch || self.driver.claims_warning(error))
         {
             let text = match call {
@@ -269,7 +287,7 @@ impl<D: Driver> Shared<D> {
         } else {
             state.checks.want()
         }
-        self.plan_check(state);
+        self.schedule_check(state);
         state.recovery.fail(call, error.clone(), now)
     }
 
@@ -290,7 +308,7 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    pub(super) async fn limit(
+    pub(super) async fn with_timeout(
         &self,
         operation: &'static str,
         limit: Duration,
@@ -305,9 +323,10 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-/// The current length. Reading it takes no lock, because each delivery and each settlement needs it.
+/// The length of the leases, which an operator can change while the source is open. Reading it takes no lock, because each
+/// delivery and each settlement needs it.
 pub(super) struct LeaseLength {
-    /// `None` if the broker has no leases, which never changes.
+    /// `None` if the broker has no leases, which never changes. `u64::MAX` stands for `Duration::MAX`.
     nanoseconds: Option<AtomicU64>,
 }
 

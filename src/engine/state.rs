@@ -1,4 +1,32 @@
-//! Combines the parts of a source, and plans its next fetch.
+//! The mutable state of an engine, and the decision how many messages it fetches next.
+//!
+//! [`State`] is behind the one mutex of [`Shared`](super::shared::Shared), so each method here runs with that lock held.
+//! None does I/O or reads a clock. The tasks in `fetch.rs`, `settle.rs`, `sweep.rs` and `release.rs` ask the state what to
+//! do, call the driver without the lock, and record the result here.
+//!
+//! # The path of a delivery
+//!
+//! ```text
+//!            fetch            receive            ack or nack           confirmed
+//!  broker ---------> buffer ---------> buffer --------------> batches -----------> gone
+//!                    (ready)         (in flight)               |   ^
+//!                                                       failed v   | due
+//!                                                             delayed
+//! ```
+//!
+//! # Terms
+//!
+//! - The **read-ahead** is the number of messages to keep ready, so that `receive` need not wait for the broker.
+//! - The **window** is the number of unsettled messages that a broker may push, such as RabbitMQ's prefetch count.
+//! - The **excess** is what was prefetched for quick handlers, and cannot start soon because they have become slow.
+//! - A **release** requeues the ready messages and stops the fetching, until the next `receive`.
+//! - The **sweep** is the timer task in `sweep.rs`.
+//!
+//! # Changing the size of a fetch
+//!
+//! [`State::room`] has the formula, and [`State::plan`] turns it into calls of the driver. If the room is too large,
+//! messages wait here while other consumers are idle. If it is 0 while a receiver waits, no fetch starts. So code that
+//! frees room, or ends a pause, must then call `Shared::fetch_if_needed`, or that receiver can hang.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +34,11 @@ use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
 use super::checks::CheckSchedule;
-use super::crashes::CrashWatch;
+use super::crashes::CrashTracker;
 use super::delayed::Delayed;
-use super::parallel_fetches::Parallel;
-use super::priority_probe::{Custody, FEW, SortedQueue, Surplus};
-use super::read_ahead::{Allowance, Pace};
+use super::parallel_fetches::ParallelFetches;
+use super::priority_probe::{Excess, MIN_EXCESS, PriorityProbe, SortedQueue};
+use super::read_ahead::{ReadAheadCap, ReceiveRate};
 use super::recovery::Recovery;
 use super::reply::Reply;
 use super::retry_marker::RetryMarker;
@@ -21,83 +49,118 @@ use crate::source::Prefetch;
 /// The number of first messages without a key after which their publisher has probably forgotten it.
 pub(super) const MOST_KEYLESS: u32 = 10;
 
-/// The facts about a started action that the driver does not need.
-pub(super) struct Pending {
-    pub(super) leased_at: Instant,
-    /// The number of the receipt whose lease the action renews.
-    pub(super) renews: Option<u64>,
-    pub(super) reply: Reply,
-}
-
-/// The state of a source. Each unsettled delivery is in `buffer`, in `batches` or in `delayed`.
+/// All that changes while a source is open. `T` is the driver's token for a delivery.
+///
+/// # Invariants
+///
+/// - Each unsettled delivery is owned by exactly one of `buffer`, `batches` and `delayed`. Move it within one hold of the
+///   lock. A claim that is dropped is never settled, so its message returns only when its lease or its connection ends. (A
+///   renewal in `batches` and a held retry in `delayed` only refer to a delivery in `buffer`.)
+/// - Each fetch that [`plan`](Self::plan) or [`begin_extra_fetch`](Self::begin_extra_fetch) returns counts as requested,
+///   until the caller passes its result to [`ParallelFetches::end`], also after an error. Otherwise, the room shrinks for
+///   good.
+/// - `is_fetching` and `next_sweep` are set exactly while their tasks run. A task clears its field in the same hold of the
+///   lock in which it finds no more work, so that no wake-up is lost.
+/// - `next_sweep` is never later than the next end in `delayed`, the end of a pause, `next_review` or `next_excess_check`.
+///   So call `Shared::sweep_at` whenever you set one of those.
 pub(super) struct State<T> {
     pub(super) phase: Phase,
-    /// The number of releases that have not ended.
+    /// The number of releases whose task has not ended.
     pub(super) releases: usize,
     pub(super) receivers: Receivers,
-    pub(super) pace: Pace,
-    pub(super) surplus: Surplus,
-    /// `None` if a requeue costs no attempt.
-    pub(super) allowance: Option<Allowance>,
+    /// The measured rate of `receive`, from which the read-ahead follows.
+    pub(super) rate: ReceiveRate,
+    /// What becomes of the excess on a queue that sorts by priority.
+    pub(super) probe: PriorityProbe,
+    /// Lowers the read-ahead on brokers that count each delivery as an attempt. `None` if a requeue costs no attempt.
+    pub(super) read_ahead_cap: Option<ReadAheadCap>,
+    /// The program's prefetch limits, and the sizes of recent messages.
     pub(super) budget: Budget,
+    /// The deliveries that are ready for `receive`, and those that the program has received and not settled.
     pub(super) buffer: Buffer<T>,
+    /// The settlements and renewals that wait for the driver, or for its result.
     pub(super) batches: Batches<T, Pending>,
+    /// The actions that follow a failed settlement after a pause, and the timers of retries that wait in this process.
     pub(super) delayed: Delayed<T>,
+    /// The recent failures of the driver, and the pause that follows from them.
     pub(super) recovery: Recovery,
+    /// The time of the next [check](super::Driver::check) of the broker.
     pub(super) checks: CheckSchedule,
-    pub(super) crashes: CrashWatch,
-    pub(super) keys: KeyWatch,
+    /// The lost connections, which raise delivery counts as a crash does.
+    pub(super) crashes: CrashTracker,
+    pub(super) keys: KeyTracker,
+    /// The stored attempts of retries that wait in this process. Empty unless the driver has a retry marker.
     pub(super) marker: RetryMarker,
-    /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
+    /// For brokers that count each delivery as an attempt: the number of deliveries of a message that were only postponed
+    /// or prefetched. A fetch subtracts it from the broker's count.
     pub(super) postponements: RecentMessages<u32>,
-    /// True once a stream has read this source.
-    pub(super) has_served_loop: bool,
-    /// The error that ends all receiving, after a task has died and left this state incomplete.
+    /// True once a stream has read this source. Dropping the source then waits for its close even in a task.
+    pub(super) has_served_stream: bool,
+    /// The error that each `receive` returns after a task has panicked, and may have left this state incomplete.
     pub(super) fatal: Option<Error>,
+    /// The upper limit for the next fetch. It shrinks after a timeout, and grows after a quick fetch.
     pub(super) fetch_size: BatchSize,
-    pub(super) parallel: Parallel,
-    /// True while the task runs that plans the fetches.
+    /// The fetches that run, and the number of messages for which they have asked.
+    pub(super) parallel_fetches: ParallelFetches,
+    /// True while the main fetch task runs, which is the only caller of [`plan`](Self::plan).
     pub(super) is_fetching: bool,
     /// The time of the next sweep. `None` if its task does not run.
     pub(super) next_sweep: Option<Instant>,
-    /// The time at which a sweep next looks at the whole buffer. `None` while nothing in it can grow old.
+    /// The time at which the sweep next renews or requeues messages that have waited for too long. `None` while none can.
     pub(super) next_review: Option<Instant>,
-    /// The time at which a sweep next looks for a [surplus](Self::has_surplus).
-    pub(super) next_surplus: Option<Instant>,
+    /// The time at which the sweep next checks for an [excess](Self::has_excess) that it can requeue.
+    pub(super) next_excess_check: Option<Instant>,
 }
 
+/// The engine's own data for an action in [`State::batches`], which it needs when the driver returns the result.
+pub(super) struct Pending {
+    /// The time at which the lease of the delivery began or was last renewed. A failed action is followed up only while
+    /// that lease holds.
+    pub(super) leased_at: Instant,
+    /// For an `Action::Extend`, the number of the receipt whose lease it renews. `None` for a settlement.
+    pub(super) renews: Option<u64>,
+    /// The caller that waits for the result, if any.
+    pub(super) reply: Reply,
+}
+
+/// The life cycle of a source. `Open` and `Released` alternate, and `Closing` is final.
 pub(super) enum Phase {
+    /// Messages are fetched and delivered.
     Open,
-    /// Nothing is fetched until the next `receive`.
+    /// The ready messages are requeued, and nothing is fetched. The next `receive` opens the source again.
     Released,
-    /// The last phase. `error` is the first settlement that failed in it.
-    Closing {
-        error: Option<Error>,
-    },
+    /// All messages are requeued. `error` is that of the first settlement that fails from now on, which `close` returns.
+    Closing { error: Option<Error> },
 }
 
-/// The calls of `receive` that wait.
+/// The calls of `receive` and `receive_batch` that wait for a message.
+///
+/// `count` and `wanted` rise together when a call begins to wait, and fall when its guard in `receive.rs` is dropped.
 pub(super) struct Receivers {
     pub(super) count: usize,
-    /// The number of messages that they have room for. Only one for each is fetched above the limits.
+    /// The sum of their batch sizes. Only one message for each call is fetched above the prefetch limits.
     pub(super) wanted: usize,
-    /// The time at which the last one ended.
+    /// The time at which the last wait ended. The sweep releases an empty source that has had no receiver for a while.
     pub(super) left_at: Instant,
-    /// True if two have ever waited at once. Until then, the receiver may depend on the order of the messages.
+    /// True if two have ever waited at once. Until then, the receiver may depend on the order of the messages, so the
+    /// engine neither requeues an excess early nor runs fetches that could overtake each other.
     pub(super) have_overlapped: bool,
 }
 
-/// The next calls of the driver. `window` is the number of unsettled messages that the broker may push, and
-/// [`further`](super::Credit::further) is set for a probe.
+/// The next step of the main fetch task. Each begins with a call of [`Driver::prefetch`](super::Driver::prefetch).
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Plan {
+    /// Sets the `window`, and then fetches up to `max` messages or `bytes`. [`further`](super::Credit::further) is set
+    /// only for a [priority probe](super::priority_probe).
     Fetch { max: usize, bytes: usize, window: usize, further: Option<usize> },
+    /// Only sets the window, because no message is needed.
     SetWindow(usize),
+    /// Sets the window to 0, for a release.
     StopDeliveries,
 }
 
 impl Plan {
-    /// Returns the argument for [`Driver::prefetch`](super::Driver::prefetch).
+    /// Returns the number of unsettled messages that the broker may push.
     pub(super) fn window(self) -> usize {
         match self {
             Self::Fetch { window, .. } | Self::SetWindow(window) => window,
@@ -109,8 +172,8 @@ impl Plan {
 impl<T> State<T> {
     pub(super) fn new(
         prefetch_time: Duration,
-        parallel: Parallel,
-        allowance: Option<Allowance>,
+        parallel_fetches: ParallelFetches,
+        read_ahead_cap: Option<ReadAheadCap>,
         lost_connections: u64,
         now: Instant,
     ) -> Self {
@@ -118,27 +181,27 @@ impl<T> State<T> {
             phase: Phase::Open,
             releases: 0,
             receivers: Receivers { count: 0, wanted: 0, left_at: now, have_overlapped: false },
-            pace: Pace::new(prefetch_time, now),
-            surplus: Surplus::default(),
-            allowance,
+            rate: ReceiveRate::new(prefetch_time, now),
+            probe: PriorityProbe::default(),
+            read_ahead_cap,
             budget: Budget::default(),
             buffer: Buffer::new(),
             batches: Batches::new(),
             delayed: Delayed::new(),
             recovery: Recovery::default(),
             checks: CheckSchedule::new(now),
-            crashes: CrashWatch::new(lost_connections, now),
-            keys: KeyWatch::default(),
+            crashes: CrashTracker::new(lost_connections, now),
+            keys: KeyTracker::default(),
             marker: RetryMarker::default(),
             postponements: RecentMessages::default(),
-            has_served_loop: false,
+            has_served_stream: false,
             fatal: None,
             fetch_size: BatchSize::Unlimited,
-            parallel,
+            parallel_fetches,
             is_fetching: false,
             next_sweep: None,
             next_review: None,
-            next_surplus: None,
+            next_excess_check: None,
         }
     }
 
@@ -154,153 +217,168 @@ impl<T> State<T> {
         matches!(self.phase, Phase::Open) && !self.recovery.is_paused()
     }
 
-    /// Returns the number of messages that the limits allow in the buffer.
+    /// Returns the number of ready messages that the prefetch limits allow, including those that are ready now.
     fn capacity(&self) -> usize {
         self.buffer.ready() + self.budget.room_beside(self.buffer.len(), self.buffer.bytes())
     }
 
-    /// Returns the number of messages to buffer. An ordered source keeps them, so they lose no attempt.
-    fn reserve(&self) -> usize {
-        let ahead = self.pace.ahead().min(self.surplus.max_ahead());
-        match &self.allowance {
-            Some(allowance) if !self.budget.limits.ordered => {
-                ahead.min(allowance.get(self.buffer.in_flight()))
+    /// Returns the number of messages to keep ready. The cap does not apply to an ordered source, which keeps its messages
+    /// however long they wait, so they lose no attempt.
+    fn read_ahead(&self) -> usize {
+        let ahead = self.rate.ahead().min(self.probe.max_ahead());
+        match &self.read_ahead_cap {
+            Some(read_ahead_cap) if !self.budget.limits.ordered => {
+                ahead.min(read_ahead_cap.get(self.buffer.in_flight()))
             }
             _ => ahead,
         }
     }
 
-    /// Notes that the deliveries of the prefetched messages end without a call.
+    /// Records that the prefetched messages are about to be requeued unseen, so that this delivery does not count as an
+    /// attempt. Call it before they leave the buffer.
     pub(super) fn discount_prefetched(&mut self) {
         for message in self.buffer.prefetched() {
             self.postponements.update(message, |count| *count = count.saturating_add(1));
         }
     }
 
-    /// Returns true if half of the buffer is used up. Refilling it earlier would need more calls.
+    /// Returns true if at most half of the read-ahead is left, so that a fetch is due. An earlier one would mean more and
+    /// smaller fetches.
     pub(super) fn runs_low(&self) -> bool {
         let twice = self.buffer.ready() * 2;
-        twice <= self.reserve() && twice <= self.capacity()
+        twice <= self.read_ahead() && twice <= self.capacity()
     }
 
-    /// Returns true if messages that wait for their keys leave no room for the reserve, and nobody needs a message yet. A
-    /// fetch would then get only the few places that the latest acks have freed.
+    /// Returns true if an ordered source should put off its fetch: messages that wait for their keys leave no room for the
+    /// read-ahead, and no receiver waits. The fetch would get only the few places that the latest acks have freed.
     fn is_nearly_full(&self) -> bool {
         self.budget.limits.ordered
             && self.receivers.count == 0
-            && self.capacity() < self.reserve()
+            && self.capacity() < self.read_ahead()
             && !self.runs_low()
     }
 
     /// Returns the number of messages that can be fetched now.
     ///
-    /// The goal is one message for each that a receiver waits for, and a reserve that lasts until the next fetch returns.
-    /// Three things lower it:
+    /// It is 0 unless the source is open, during a pause after a failure, and while retries that wait in this process
+    /// exceed the limit in bytes.
+    ///
+    /// Otherwise, the goal is the messages that receivers wait for, plus the read-ahead. Three things lower it:
     ///
     /// - The prefetch limits, but never below one message for each receiver. Otherwise, a large message could block all.
-    /// - Settlements that have not ended. One reserve of them is normal, because they overlap the next fetch. More of
-    ///   them mean that the broker is slow, and fetching at full speed would let them pile up.
+    /// - Settlements that have not ended. As many as the read-ahead are normal, because they overlap the next fetch. More
+    ///   mean that the broker is slow, and fetching at full speed would let them pile up.
     /// - Messages that are ready or already requested.
     ///
-    /// For example, 4 receivers wait for one message each, and the reserve is 100. The goal is 104, and 204 with the
+    /// For example, 4 receivers wait for one message each, and the read-ahead is 100. The goal is 104, and 204 with the
     /// normal settlements. If 150 settlements are open, 54 remain. If a running fetch has asked for 10, the room is 44.
     pub(super) fn room(&self) -> usize {
         if !self.may_fetch() || self.delayed.held_bytes() > self.budget.limits.bytes {
             return 0;
         }
-        let (capacity, reserve) = (self.capacity(), self.reserve());
+        let (capacity, read_ahead) = (self.capacity(), self.read_ahead());
         let within_limits = |goal: usize| goal.min(capacity).max(self.receivers.count);
-        let goal = self.receivers.wanted + reserve;
-        let beside_settlements = within_limits(goal + reserve).saturating_sub(self.batches.settling());
+        let goal = self.receivers.wanted + read_ahead;
+        let beside_settlements = within_limits(goal + read_ahead).saturating_sub(self.batches.settling());
         within_limits(goal)
             .min(beside_settlements)
-            .saturating_sub(self.buffer.ready() + self.parallel.requested())
+            .saturating_sub(self.buffer.ready() + self.parallel_fetches.requested())
     }
 
-    /// Returns true if more messages wait than are in flight, and a requeue would break no order.
-    pub(super) fn has_surplus(&self) -> bool {
+    /// Returns true if more messages are ready than in flight, and requeuing them would break no order.
+    pub(super) fn has_excess(&self) -> bool {
         (self.receivers.have_overlapped || self.keys.is_left_to_broker)
             && !self.budget.limits.ordered
             && self.buffer.ready() > self.buffer.in_flight().max(1)
     }
 
+    /// Returns the number of deliveries that count against the window: all that this source has not finished settling.
     pub(super) fn unsettled(&self) -> usize {
         self.buffer.len() + self.batches.settling() + self.delayed.actions()
     }
 
     /// Returns true if no fetch runs.
     pub(super) fn has_stopped_fetching(&self) -> bool {
-        !self.is_fetching && !self.parallel.has_extra()
+        !self.is_fetching && !self.parallel_fetches.has_extra()
     }
 
-    /// Begins an extra fetch, if one is due. Returns its limits in messages and in bytes.
+    /// Begins a fetch beside the main one, if one is due. Returns its limits in messages and in bytes.
     pub(super) fn begin_extra_fetch(&mut self) -> Option<(usize, usize)> {
         let room = self.room();
-        let max = self.parallel.begin_extra(room)?;
+        let max = self.parallel_fetches.begin_extra(room)?;
         Some((max, self.budget.fetch_bytes(self.buffer.bytes(), max)))
     }
 
-    /// Returns true if the source must [hold a surplus](super::priority_probe), with the `pushed` messages of the driver.
+    /// Returns true if the source must keep its excess, and only [probe](super::priority_probe) the queue. `pushed` is the
+    /// number of messages that wait in the driver.
     ///
-    /// It begins just below the size at which a driver would requeue those. It lasts while a review's requeues are open,
-    /// because a window that counts them would get the messages back at once.
-    fn holds_surplus(&self, pushed: usize) -> bool {
-        let (ready, needed) = (self.buffer.ready(), FEW + self.buffer.in_flight() + self.receivers.wanted);
-        let is_large = ready + pushed > needed + self.pace.ahead() * 3;
-        match self.surplus.custody {
-            Custody::None => is_large,
-            Custody::Held => is_large || ready > self.reserve() || self.batches.settling() > needed,
-            Custody::Overdue => false,
+    /// This begins just below the size at which a driver would requeue those messages. It lasts while the requeues of the
+    /// sweep are open, because a window that counts them would get the messages back at once.
+    fn keeps_excess(&self, pushed: usize) -> bool {
+        let (ready, needed) =
+            (self.buffer.ready(), MIN_EXCESS + self.buffer.in_flight() + self.receivers.wanted);
+        let is_large = ready + pushed > needed + self.rate.ahead() * 3;
+        match self.probe.excess {
+            Excess::None => is_large,
+            Excess::Held => is_large || ready > self.read_ahead() || self.batches.settling() > needed,
+            Excess::Overdue => false,
         }
     }
 
-    /// Returns a fetch of all that was pushed and of the next messages of the queue, if one is due.
+    /// Returns a fetch of all that was `pushed` and of the most urgent messages of the queue. `None` if no probe is due.
     fn plan_probe(&mut self, pushed: usize) -> Option<(Plan, Prefetch)> {
-        if !self.surplus.is_probe_due() && pushed <= FEW {
+        if !self.probe.is_probe_due() && pushed <= MIN_EXCESS {
             return None;
         }
-        let further = self.surplus.begin_fetch();
-        self.sort_surplus();
-        let max = self.parallel.begin(pushed + further);
+        let further = self.probe.begin_fetch();
+        self.sort_excess();
+        let max = self.parallel_fetches.begin(pushed + further);
         let window = max + self.unsettled();
         // The pushed messages are in memory anyway.
         let plan = Plan::Fetch { max, bytes: usize::MAX, window, further: Some(further) };
         Some((plan, self.budget.for_driver(window)))
     }
 
-    pub(super) fn sort_surplus(&mut self) {
-        if let (Custody::Held, Some(scale)) = (self.surplus.custody, self.surplus.scale)
+    /// Moves urgent messages to the front of the buffer, while the source keeps an excess.
+    pub(super) fn sort_excess(&mut self) {
+        if let (Excess::Held, Some(scale)) = (self.probe.excess, self.probe.scale)
             && self.buffer.sort(|message| scale.level_in_queue(message))
         {
-            self.surplus.note_overtaking();
+            self.probe.note_urgent_message();
         }
     }
 
-    /// Returns the plan that follows `last`, with the limits for the driver. `None` if there is nothing to do.
+    /// Returns the next step of the main fetch task, with the limits for the driver. After `None`, the task ends.
+    ///
+    /// `last` is the previous step of the same task, and keeps it from repeating a step without end. `sorted` comes from
+    /// the driver's facts. A returned `Fetch` already counts as requested, so the caller must [end](ParallelFetches::end)
+    /// it.
     pub(super) fn plan(
         &mut self,
         last: Option<Plan>,
         sorted: Option<SortedQueue>,
         now: Instant,
     ) -> Option<(Plan, Prefetch)> {
-        self.pace.measure_if_outdated(now);
+        self.rate.measure_if_outdated(now);
+        // An ordered source lets no message overtake another.
         let sorted = sorted.filter(|_| !self.budget.limits.ordered);
-        self.surplus.scale = sorted.map(|queue| queue.scale);
-        if let Some(queue) = sorted.filter(|queue| self.may_fetch() && self.holds_surplus(queue.pushed)) {
-            self.surplus.custody = Custody::Held;
+        self.probe.scale = sorted.map(|queue| queue.scale);
+        if let Some(queue) = sorted.filter(|queue| self.may_fetch() && self.keeps_excess(queue.pushed)) {
+            self.probe.excess = Excess::Held;
             return self.plan_probe(queue.pushed);
         }
-        self.surplus.custody = Custody::None;
+        self.probe.excess = Excess::None;
         let max = if self.is_nearly_full() { 0 } else { self.fetch_size.limit(self.room()) };
+        // A window of 0 would stop the deliveries.
         let window = (max + self.unsettled()).max(1);
         let plan = match (&self.phase, last) {
             (Phase::Closing { .. }, _) | (Phase::Released, Some(Plan::StopDeliveries)) => return None,
             (Phase::Released, _) => Plan::StopDeliveries,
             (Phase::Open, _) if max > 0 => {
                 let needed = self.receivers.count.saturating_sub(self.buffer.ready());
-                let max = self.parallel.begin(max);
+                let max = self.parallel_fetches.begin(max);
                 let bytes = self.budget.fetch_bytes(self.buffer.bytes(), needed);
-                self.surplus.begin_fetch();
+                self.probe.begin_fetch();
                 Plan::Fetch { max, bytes, window, further: None }
             }
             // The window changes with each settlement, so following it would never end.
@@ -312,10 +390,12 @@ impl<T> State<T> {
     }
 }
 
+/// What the fetches have shown about the keys of the queue. `keys.rs` updates it, and logs the warnings.
 #[derive(Default)]
-pub(super) struct KeyWatch {
-    /// True after the warning about a retry that has lost its place.
-    pub(super) has_lost_place: bool,
+pub(super) struct KeyTracker {
+    /// True after the warning that later messages of a key will overtake a retry.
+    pub(super) has_warned_of_reordering: bool,
+    /// True if the queue was keyed at the last fetch.
     pub(super) was_keyed: bool,
     /// True while a consumer with `ordered_by_key` can leave the order to the broker.
     pub(super) is_left_to_broker: bool,
@@ -325,7 +405,7 @@ pub(super) struct KeyWatch {
     keyless: u32,
 }
 
-impl KeyWatch {
+impl KeyTracker {
     /// Counts a message of an ordered queue. Returns true once, if none of the first ones has a key.
     pub(super) fn lacks_keys(&mut self, message: &Message) -> bool {
         if self.keyless == MOST_KEYLESS || message.attempt() > 1 || message.unsettled_deliveries() > 0 {

@@ -1,13 +1,16 @@
-//! Does all that falls due inside of the engine, in one task: ends pauses and delays, starts looks, and renews or
-//! requeues the messages that wait here.
+//! The timer task of the engine, called the *sweep*. It ends pauses and delays, starts the checks of the broker, and
+//! *reviews* the buffer: it renews or requeues the messages that have waited there for too long.
+//!
+//! The task runs only while something is scheduled. To add a timer, store its time in the state, call `sweep_at` with it,
+//! and add it to `times` in `sweep`. Without that last step, the task forgets the timer when it wakes for an earlier one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::checks::{Check, Findings};
 use super::delayed::Delay;
-use super::driver::{Action, CALL_LIMIT, Driver};
-use super::priority_probe::Custody;
+use super::driver::{Action, CALL_TIMEOUT, Driver};
+use super::priority_probe::Excess;
 use super::recovery::{Call, is_unreachable};
 use super::reply::Reply;
 use super::shared::{LOG, Locked, Shared};
@@ -20,12 +23,12 @@ use crate::source::{Blockage, SourceState};
 /// leases, the limit is a quarter of a lease.
 const MAX_BUFFERED: Duration = Duration::from_secs(10);
 
-/// After this time, a [surplus](Shared::return_surplus) in the buffer is requeued.
-const MAX_SURPLUS: Duration = Duration::from_secs(1);
+/// After this time, an [excess](Shared::requeue_excess) of prefetched messages is requeued.
+const EXCESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-const OPERATION: &str = "check queue";
+const CHECK_OPERATION: &str = "check queue";
 
-/// Gives work to the sweep.
+/// Schedules work for the sweep.
 impl<D: Driver> Shared<D> {
     /// Stops fetching and receiving for a while, after a failure.
     pub(super) fn pause(self: &Arc<Self>, state: &mut Locked<'_, D>, until: Instant) {
@@ -42,31 +45,31 @@ impl<D: Driver> Shared<D> {
     /// Begins the [reviews](Self::review) of the buffer, unless they go on.
     pub(super) fn start_reviews(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if state.next_review.is_none() {
-            let at = after(self.clock.now(), self.patience());
+            let at = after(self.clock.now(), self.buffer_timeout());
             state.next_review = Some(at);
             self.sweep_at(state, at);
         }
     }
 
-    /// Begins to watch for a [surplus](Self::return_surplus), if a requeue costs nothing. On other brokers, it uses up an
+    /// Begins to watch for an [excess](Self::requeue_excess), if a requeue costs nothing. On other brokers, it uses up an
     /// attempt or a delivery limit, or the message stays with this source anyway.
-    pub(super) fn watch_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
+    pub(super) fn schedule_excess_check(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
         let is_free = self.capabilities.lease.is_some() && self.capabilities.exact_attempts;
-        if is_free && state.next_surplus.is_none() && state.has_surplus() {
-            let at = after(now, MAX_SURPLUS);
-            state.next_surplus = Some(at);
+        if is_free && state.next_excess_check.is_none() && state.has_excess() {
+            let at = after(now, EXCESS_TIMEOUT);
+            state.next_excess_check = Some(at);
             self.sweep_at(state, at);
         }
     }
 
     /// Adopts the length of the lease that the driver reports. It also applies to the messages that are already here.
-    pub(super) fn follow_lease(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+    pub(super) fn update_lease(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         let reported = self.driver.facts().capabilities.lease;
         let Some(length) = reported.filter(|length| self.lease.differs_from(*length)) else { return };
         // A longer lease does not bring back a delivery whose lease has ended.
         state.buffer.forget_lost(self.ownership());
         self.lease.set(length);
-        self.publish(state);
+        self.update_watched(state);
         tracing::info!(
             target: LOG, queue = self.driver.queue_name(), lease = ?length,
             "the lease duration has changed"
@@ -78,7 +81,8 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    pub(super) fn plan_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+    /// Schedules a sweep for the next check of the broker. Call this after each change that can bring that check forward.
+    pub(super) fn schedule_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if let Some(due) = self.next_check(state) {
             self.sweep_at(state, due);
         }
@@ -89,7 +93,8 @@ impl<D: Driver> Shared<D> {
         due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.facts().needs_checks)
     }
 
-    pub(super) fn patience(&self) -> Duration {
+    /// Returns the time for which a message may wait in the buffer, before a review renews or requeues it.
+    pub(super) fn buffer_timeout(&self) -> Duration {
         self.lease.get().map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
     }
 
@@ -104,7 +109,7 @@ impl<D: Driver> Shared<D> {
     }
 }
 
-/// Sweeps.
+/// Runs the sweep.
 impl<D: Driver> Shared<D> {
     async fn run_sweeps(self: Arc<Self>) {
         while let Some(next) = self.with(|state| self.sweep(state)) {
@@ -129,8 +134,8 @@ impl<D: Driver> Shared<D> {
         if state.next_review.is_some_and(is_over) {
             state.next_review = if is_closing { None } else { self.review(state, now) };
         }
-        if state.next_surplus.is_some_and(is_over) {
-            state.next_surplus = if is_closing { None } else { self.return_surplus(state, now) };
+        if state.next_excess_check.is_some_and(is_over) {
+            state.next_excess_check = if is_closing { None } else { self.requeue_excess(state, now) };
         }
         if has_resumed || state.delayed.held_bytes() < held_bytes && state.receivers.count > 0 {
             self.wake_receivers(state);
@@ -139,12 +144,12 @@ impl<D: Driver> Shared<D> {
         if self.next_check(state).is_some_and(is_over) {
             self.start_check(state);
         }
-        self.publish(state);
+        self.update_watched(state);
         let times = [
             state.delayed.next_end(),
             state.recovery.paused_until,
             state.next_review,
-            state.next_surplus,
+            state.next_excess_check,
             self.next_check(state),
         ];
         state.next_sweep = times.into_iter().flatten().min();
@@ -167,18 +172,18 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Requeues the buffer if the handlers have become slow, so that other consumers can help. Returns the time at which to
-    /// look again.
+    /// check again.
     ///
     /// For example, 2 workers have handled quick messages, so 1,000 are prefetched. If the next ones take 500 ms each, the
     /// buffer would last for minutes.
-    fn return_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) -> Option<Instant> {
-        let end = after(state.buffer.ready_since()?, MAX_SURPLUS);
+    fn requeue_excess(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) -> Option<Instant> {
+        let end = after(state.buffer.ready_since()?, EXCESS_TIMEOUT);
         if now < end {
             return Some(end);
         }
-        if state.has_surplus() {
+        if state.has_excess() {
             self.requeue_prefetched(state);
-            state.pace.restart(now);
+            state.rate.restart(now);
         }
         None
     }
@@ -198,14 +203,14 @@ impl<D: Driver> Shared<D> {
     ///
     /// Returns the time of the next review, if one is needed.
     fn review(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) -> Option<Instant> {
-        let (owns, patience) = (self.ownership(), self.patience());
-        let is_old = |time| after(time, patience) <= now;
+        let (owns, buffer_timeout) = (self.ownership(), self.buffer_timeout());
+        let is_old = |time| after(time, buffer_timeout) <= now;
         let is_stuck = state.buffer.ready_since().is_some_and(is_old);
         if is_stuck && !state.budget.limits.ordered {
             self.requeue_prefetched(state);
         }
         if is_stuck {
-            for number in state.buffer.keep(now) {
+            for number in state.buffer.restart_waits(now) {
                 if state.buffer.claim(number).is_some_and(|claim| owns(claim)) {
                     self.renew(state, number, Reply::Unwanted);
                 }
@@ -216,9 +221,9 @@ impl<D: Driver> Shared<D> {
         let (is_empty, is_awaited) = (state.buffer.len() == 0, state.receivers.count > 0);
         if is_empty && !is_awaited && !state.is_released() && is_old(state.receivers.left_at) {
             drop(self.start_release(state));
-        } else if is_stuck || is_old(state.pace.measured_at()) {
-            if state.surplus.custody == Custody::None {
-                state.surplus.custody = Custody::Overdue;
+        } else if is_stuck || is_old(state.rate.measured_at()) {
+            if state.probe.excess == Excess::None {
+                state.probe.excess = Excess::Overdue;
             }
             self.start_fetching(state); // lowers the window of the broker
         }
@@ -226,12 +231,13 @@ impl<D: Driver> Shared<D> {
         let only_waits =
             is_awaited && state.is_fetching && state.buffer.ready() == 0 && state.delayed.held_bytes() == 0;
         let is_at_rest = only_waits || is_empty && (is_awaited || state.is_released());
-        (!is_at_rest).then(|| after(state.buffer.ready_since().unwrap_or(now), patience))
+        (!is_at_rest).then(|| after(state.buffer.ready_since().unwrap_or(now), buffer_timeout))
     }
 }
 
+/// Runs the driver's checks, because permissions, settings and leaders change while a source is open.
 impl<D: Driver> Shared<D> {
-    /// Looks while the source opens.
+    /// Runs the first check, while the source opens.
     pub(super) async fn check_first(self: &Arc<Self>) -> Result<()> {
         let facts = self.driver.facts();
         if !facts.needs_checks {
@@ -240,13 +246,13 @@ impl<D: Driver> Shared<D> {
         self.with(|state| state.checks.begin(facts.lost_connections));
         let findings = self.driver.check(Check { operation: "open", is_first: true }).await?;
         self.with(|state| {
-            self.follow_lease(state);
-            self.adopt(state, findings);
+            self.update_lease(state);
+            self.apply_findings(state, findings);
         });
         Ok(())
     }
 
-    /// Starts the look that is due.
+    /// Starts the check that is due.
     pub(super) fn start_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         let facts = self.driver.facts();
         if facts.needs_checks {
@@ -256,15 +262,16 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn check(self: Arc<Self>) {
-        let check =
-            self.call(OPERATION, || self.driver.check(Check { operation: OPERATION, is_first: false }));
-        let check = self.closing.run_until_cancelled(within(&*self.clock, CALL_LIMIT, check));
+        let check = self.call(CHECK_OPERATION, || {
+            self.driver.check(Check { operation: CHECK_OPERATION, is_first: false })
+        });
+        let check = self.closing.run_until_cancelled(within(&*self.clock, CALL_TIMEOUT, check));
         let Some(found) = check.await else { return };
         self.with(|state| {
             state.checks.end(self.clock.now());
-            self.follow_lease(state);
-            match found.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, OPERATION))) {
-                Ok(findings) => self.adopt(state, findings),
+            self.update_lease(state);
+            match found.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, CHECK_OPERATION))) {
+                Ok(findings) => self.apply_findings(state, findings),
                 // The next fetch reports that, unless the broker is back by then.
                 Err(error) if is_unreachable(&error) => {
                     let (queue, error) = (self.driver.queue_name(), Chain(&error));
@@ -273,11 +280,11 @@ impl<D: Driver> Shared<D> {
                     self.interrupt.notify_waiters();
                 }
                 Err(error) => {
-                    self.record(state, Call::Check, &error);
+                    self.record_failure(state, Call::Check, &error);
                     self.set_blockage(Some(Chain(&error).to_string()));
                 }
             }
-            self.plan_check(state);
+            self.schedule_check(state);
         });
     }
 
@@ -291,13 +298,13 @@ impl<D: Driver> Shared<D> {
         });
     }
 
-    fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
+    fn apply_findings(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
         self.set_blockage(findings.blockage.take());
         state.checks.end(self.clock.now());
         state.checks.schedule(&findings);
         state.recovery.succeed(Call::Check);
-        self.publish(state);
-        state.pace.set_horizon(self.driver.facts().prefetch_time);
+        self.update_watched(state);
+        state.rate.set_prefetch_time(self.driver.facts().prefetch_time);
         let (queue, (new, ended)) = (self.driver.queue_name(), state.checks.compare(findings));
         for text in new {
             tracing::warn!(target: LOG, queue, "{}", Escaped(&text));

@@ -1,4 +1,4 @@
-//! A task whose owner drops its future, and with it the source.
+//! A background task whose future is dropped by its owner, and not by the runtime.
 //!
 //! An aborted task drops its future later, on any thread. But the end of `main` waits for a source to return its messages
 //! only if the program itself drops that source.
@@ -16,6 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{DeliveryId, Keeper, MessageSource, Receipt};
 use crate::clock::{Clock, tracked};
 
+/// A restartable task. Dropping this value drops the task's future on the same thread, and with it any source that it
+/// holds.
 #[derive(Default)]
 pub(crate) struct Background {
     /// Locked while the task polls it.

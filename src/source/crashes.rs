@@ -38,16 +38,17 @@ pub(crate) const MAX_DELIVERIES: u32 = 1_000;
 const POISON_IDS: &str = "WINDLASS_POISON_IDS";
 
 /// The longest wait for other handlers before a suspect starts. They may hang.
-const CLEARING_LIMIT: Duration = Duration::from_secs(30);
+const CLEARING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time after which other messages start beside a suspect.
-const ALONE_LIMIT: Duration = Duration::from_secs(60);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Replaces both limits where deploys are the usual reason for a suspicion. It also bounds the sum of such isolations.
-const BRIEF_LIMIT: Duration = Duration::from_secs(10);
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of innocent suspects after which the weakest suspicion no longer isolates a message.
-const INNOCENTS: u32 = 32;
+/// The number of isolated suspects that have not crashed the process, after which the weakest suspicion no longer isolates
+/// a message.
+const MAX_INNOCENTS: u32 = 32;
 
 /// The number of messages that are [set aside](set_aside_time) at once. Other replicas could handle them meanwhile.
 pub(crate) const MAX_SET_ASIDE: usize = 32;
@@ -266,8 +267,8 @@ impl Suspicion {
     }
 
     /// Returns the longest wait for other handlers before this suspect starts.
-    pub(crate) fn clearing_limit(self) -> Duration {
-        if self == Self::Restarts { BRIEF_LIMIT } else { CLEARING_LIMIT }
+    pub(crate) fn clearing_timeout(self) -> Duration {
+        if self == Self::Restarts { BRIEF_TIMEOUT } else { CLEARING_TIMEOUT }
     }
 
     pub(crate) fn is_prime(self) -> bool {
@@ -280,10 +281,10 @@ impl Suspicion {
     pub(crate) fn time_alone(self) -> Duration {
         match self {
             Self::Crashes(crashes) => {
-                ALONE_LIMIT * (1 << crashes.saturating_sub(Message::PRIME_SUSPECT - 1).min(5))
+                ISOLATION_TIMEOUT * (1 << crashes.saturating_sub(Message::PRIME_SUSPECT - 1).min(5))
             }
-            Self::Restarts => BRIEF_LIMIT,
-            Self::Uncounted | Self::Bystander => ALONE_LIMIT,
+            Self::Restarts => BRIEF_TIMEOUT,
+            Self::Uncounted | Self::Bystander => ISOLATION_TIMEOUT,
         }
     }
 }
@@ -299,13 +300,14 @@ pub(crate) struct IsolationBudget {
 }
 
 impl IsolationBudget {
+    /// Returns true if a message with this suspicion may still run alone. Each further crash doubles the budget.
     pub(crate) fn allows(&self, suspicion: Suspicion) -> bool {
         match suspicion {
             _ if suspicion.is_prime() => true,
-            Suspicion::Crashes(crashes) => self.innocents < INNOCENTS << (crashes - Message::SUSPICIOUS),
-            Suspicion::Restarts => self.innocents < INNOCENTS && self.time < BRIEF_LIMIT,
-            Suspicion::Uncounted => self.innocents < INNOCENTS && self.time < ALONE_LIMIT,
-            Suspicion::Bystander => self.time < ALONE_LIMIT * 5,
+            Suspicion::Crashes(crashes) => self.innocents < MAX_INNOCENTS << (crashes - Message::SUSPICIOUS),
+            Suspicion::Restarts => self.innocents < MAX_INNOCENTS && self.time < BRIEF_TIMEOUT,
+            Suspicion::Uncounted => self.innocents < MAX_INNOCENTS && self.time < ISOLATION_TIMEOUT,
+            Suspicion::Bystander => self.time < ISOLATION_TIMEOUT * 5,
         }
     }
 

@@ -1,6 +1,7 @@
-//! Stands between a consumer or a stream and a source that the program has written.
+//! Adapts a source that the program has written, or a wrapper around an engine, for a consumer or a stream.
 //!
-//! It adds what only an engine does by itself, and reports the mistakes that the compiler cannot see.
+//! The [`Adapter`] adds what an engine does by itself: a cancel-safe `receive`, a backoff after errors, and settlements
+//! that finish even if their future is dropped. It also reports the mistakes that the compiler cannot see.
 
 mod receives;
 
@@ -32,12 +33,13 @@ const LOG: &str = "windlass::source";
 
 /// The longest wait for the last replies and settlements before the source is closed. It leaves the larger part of a
 /// shutdown's limit to `close`.
-const SETTLING_LIMIT: Duration = Duration::from_secs(3);
+const CLOSE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time limit for a settlement that nobody awaits.
-const LIMIT: Duration = Duration::from_secs(30);
+/// The timeout for a settlement that nobody awaits.
+const SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSES: Backoff =
+/// The pauses after transient errors of `receive`.
+const RECEIVE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
 
 /// The number of returns in a row that are enough, if they have the same id, and if only their bodies are equal.
@@ -48,14 +50,14 @@ const RETURNS_WITHOUT_ID: u32 = 10;
 const COUNTED_ATTEMPT: u32 = 3;
 
 /// The limit for remembered retries, which other consumers may receive.
-const MAX_RETRIES: usize = 10_000;
+const MAX_TRACKED_RETRIES: usize = 10_000;
 
 /// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
 pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
     if source.watched_state().is_some() {
         return source;
     }
-    Custom::new(source)
+    Adapter::new(source)
 }
 
 /// Like [`adapt`], for a stream. Its deliveries keep the source, and only the stream itself keeps the guard.
@@ -65,12 +67,12 @@ pub(crate) fn adapt_for_stream(
     if source.watched_state().is_some() {
         return (source, None);
     }
-    let custom = Custom::new(source);
-    (Arc::clone(&custom) as _, Some(ReceiveGuard(custom)))
+    let adapter = Adapter::new(source);
+    (Arc::clone(&adapter) as _, Some(ReceiveGuard(adapter)))
 }
 
 /// Ends the calls of `receive` when it is dropped.
-pub(crate) struct ReceiveGuard(Arc<Custom>);
+pub(crate) struct ReceiveGuard(Arc<Adapter>);
 
 impl Drop for ReceiveGuard {
     fn drop(&mut self) {
@@ -78,26 +80,27 @@ impl Drop for ReceiveGuard {
     }
 }
 
-struct Custom {
+/// The source that a consumer or a stream uses in place of the program's own.
+struct Adapter {
     source: Arc<dyn MessageSource>,
     clock: Arc<dyn Clock>,
     /// `None` around an engine, which itself requeues the message of a dropped `receive`.
     receives: Option<Arc<Receives>>,
     settlements: Settlements,
-    failures: Failures,
+    failures: ReceiveFailures,
     attempts: Mutex<AttemptCheck>,
     /// True if its reader keeps an order.
     is_ordered: AtomicBool,
     wrapper_warning: Once,
 }
 
-impl Custom {
+impl Adapter {
     fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
         Arc::new(Self {
             clock: source.clock(),
             receives: engine_state(&*source).is_none().then(|| Receives::new(Arc::clone(&source))),
             settlements: Settlements::new(&*source),
-            failures: Failures::new(&*source),
+            failures: ReceiveFailures::new(&*source),
             attempts: Mutex::default(),
             is_ordered: AtomicBool::new(false),
             wrapper_warning: Once::new(),
@@ -181,7 +184,7 @@ fn foreign_receipt() -> Error {
     )
 }
 
-impl MessageSource for Custom {
+impl MessageSource for Adapter {
     fn inner_source(&self) -> Option<&dyn MessageSource> {
         Some(&*self.source)
     }
@@ -200,7 +203,7 @@ impl MessageSource for Custom {
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
         Box::pin(async {
-            let received = self.failures.pace(|| match &self.receives {
+            let received = self.failures.with_backoff(|| match &self.receives {
                 Some(receives) => receives.receive().boxed(),
                 None => self.source.receive(),
             });
@@ -210,7 +213,7 @@ impl MessageSource for Custom {
 
     fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
         Box::pin(async move {
-            let batch = self.failures.pace(|| match &self.receives {
+            let batch = self.failures.with_backoff(|| match &self.receives {
                 Some(receives) => receives.receive_batch(max).boxed(),
                 None => self.source.receive_batch(max),
             });
@@ -251,13 +254,13 @@ impl MessageSource for Custom {
         Box::pin(async {
             self.end_receives();
             // A settlement that takes longer goes on, and reports its own result.
-            within(&*self.clock, SETTLING_LIMIT, self.settlements.until_ended()).await;
+            within(&*self.clock, CLOSE_WAIT_TIMEOUT, self.settlements.until_ended()).await;
             self.source.close().await
         })
     }
 }
 
-impl Drop for Custom {
+impl Drop for Adapter {
     fn drop(&mut self) {
         self.end_receives();
     }
@@ -265,7 +268,10 @@ impl Drop for Custom {
 
 type Settling = BoxFuture<'static, Vec<Result<()>>>;
 
-/// The settlements of one source that have not ended.
+/// The settlements of one source that have not ended. Runs each to its end, even if its future is dropped.
+///
+/// An engine settles in its own tasks, so `Drop` can requeue a message without awaiting the result. Most other sources
+/// return an `async` block, which does nothing unless it is polled.
 #[derive(Clone)]
 struct Settlements {
     queue: Arc<str>,
@@ -304,7 +310,7 @@ impl Settlements {
 
     /// Awaits a dropped settlement, and logs its errors.
     async fn finish(self, settling: Settling) {
-        let errors = match catch_async("settle", within(&*self.clock, LIMIT, settling)).await {
+        let errors = match catch_async("settle", within(&*self.clock, SETTLEMENT_TIMEOUT, settling)).await {
             Ok(Some(results)) => results.into_iter().filter_map(Result::err).collect(),
             Ok(None) => vec![Error::new(ErrorKind::Timeout, "settle")],
             Err(panic) => vec![panic],
@@ -350,8 +356,9 @@ impl Drop for Completing {
     }
 }
 
-/// The transient errors of one source since its last message.
-struct Failures {
+/// The transient errors of one source since its last message. Spaces out the calls of a `receive` that keeps failing, and
+/// logs its errors.
+struct ReceiveFailures {
     queue: String,
     clock: Arc<dyn Clock>,
     last_pause: Mutex<Option<Pause>>,
@@ -365,7 +372,7 @@ struct Pause {
     error: Error,
 }
 
-impl Failures {
+impl ReceiveFailures {
     fn new(source: &dyn MessageSource) -> Self {
         Self {
             queue: source.queue_name().into(),
@@ -376,7 +383,7 @@ impl Failures {
     }
 
     /// Receives after the current pause.
-    async fn pace<'a, T>(&self, receive: impl FnOnce() -> BoxFuture<'a, Result<T>>) -> Result<T> {
+    async fn with_backoff<'a, T>(&self, receive: impl FnOnce() -> BoxFuture<'a, Result<T>>) -> Result<T> {
         let end = self.lock().as_ref().map(|pause| pause.end).filter(|end| self.clock.now() < *end);
         if let Some(end) = end {
             self.clock.sleep_until(end).await;
@@ -406,7 +413,8 @@ impl Failures {
             return;
         }
         let number = last.as_ref().map_or(1, |pause| pause.number.saturating_add(1));
-        *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)), error: error.clone() });
+        *last =
+            Some(Pause { number, end: after(now, RECEIVE_BACKOFF.delay(number, 0)), error: error.clone() });
         drop(last);
         if number.is_power_of_two() {
             limited_warn!(
@@ -421,8 +429,13 @@ impl Failures {
     }
 }
 
+/// Notices a source whose retries do not raise the attempt. Does no I/O, and takes the time as an argument.
+///
+/// Such a source may also give each delivery a new id, so the body identifies a message here. Different messages can have
+/// the same body, so one redelivery proves nothing.
 #[derive(Default)]
 struct AttemptCheck {
+    /// True once the source is known to count attempts, or not to. Nothing is tracked from then on.
     is_decided: bool,
     /// By the number of the receipt.
     in_flight: HashMap<u64, InFlight>,
@@ -473,7 +486,7 @@ impl AttemptCheck {
 
     fn note_nack(&mut self, receipt: &Receipt, nack: &Nack, now: Instant) {
         let Some(InFlight { message, returns }) = self.in_flight.remove(&receipt.number()) else { return };
-        if matches!(nack, Nack::Retry { .. }) && self.retries.len() < MAX_RETRIES {
+        if matches!(nack, Nack::Retry { .. }) && self.retries.len() < MAX_TRACKED_RETRIES {
             let retry = Retry {
                 id: message.id().to_owned(),
                 attempt: message.attempt(),

@@ -1,3 +1,7 @@
+//! The record that a dead letter has in its headers, and the log line that names its destination.
+//!
+//! The header names are a stored format: messages in queues keep them across releases.
+
 use std::time::{Duration, SystemTime};
 
 use super::Cause;
@@ -129,11 +133,12 @@ impl DeadLetter {
     }
 }
 
-/// The place to which a dead letter has gone, for the log.
+/// The place to which a dead letter has gone. A driver [returns it](crate::engine::Driver::dead_letter_destination) so
+/// that the log can name it. It has no effect on where the message goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Destination {
-    /// The source cannot tell.
+    /// The driver cannot tell, so the log names no place.
     Unknown,
     /// A queue of the same broker.
     Queue(String),

@@ -1,4 +1,4 @@
-//! The rule for a delivery that a loop or a wrapper drops without a settlement.
+//! The rule for a delivery that a stream's loop or a source wrapper drops without a settlement.
 //!
 //! A `break` or a cancelled future drops a healthy message, so the first drop only requeues it. But a message at which the
 //! program fails would then be the first one again, also after each restart. So one that has returned before is postponed.
@@ -82,7 +82,8 @@ fn returns(message: &Message, source: &SourceState) -> Option<u32> {
 
 type Action = Box<dyn FnOnce() + Send>;
 
-/// Runs an action when its receipt is dropped, unless it was disarmed.
+/// A receipt's token that reports a delivery which a wrapper drops. It runs an action when the receipt is dropped, unless
+/// it was disarmed.
 pub(crate) struct DropGuard(Mutex<Option<Action>>);
 
 impl DropGuard {

@@ -1,4 +1,4 @@
-//! Keeps the deliveries of a consumer or a stream, from their receipt to their settlement.
+//! Holds the receipts of a consumer or a stream until their messages are settled, and renews their leases meanwhile.
 //!
 //! One sweep renews all leases, and finds the deliveries that the broker has taken back. So a message needs no separate task
 //! or timer. The owner of a keeper locks it, and the keeper calls the source with that lock held. A panic of the
@@ -26,7 +26,7 @@ const LOG: &str = "windlass::consumer::worker";
 /// The time between two checks whether a broker without leases has taken back the message of a running handler.
 const LOSS_CHECK: Duration = Duration::from_secs(1);
 
-/// The way in which the broker has taken back a delivery.
+/// The reason why the broker has taken back a delivery.
 #[derive(Clone, Copy)]
 pub(crate) enum Loss {
     Connection,
@@ -82,6 +82,7 @@ struct Entry {
     lease: Lease,
 }
 
+/// What the source was told about a delivery through `set_in_use`.
 #[derive(PartialEq)]
 enum Usage {
     /// The source counts the message as in use. Most messages start so soon that it need not learn of their wait.
@@ -128,7 +129,7 @@ pub(crate) struct Keeper {
     warnings: WarningLimit,
 }
 
-/// Follows each delivery.
+/// Tracks each delivery.
 impl Keeper {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
         let changes = engine_state(&*source).map(watch::Sender::subscribe);
@@ -166,13 +167,13 @@ impl Keeper {
         id
     }
 
-    /// Ends the keeping. The caller must settle the message.
+    /// Takes the receipt out, and stops renewing its lease. The caller must settle the message.
     pub(crate) fn remove(&mut self, id: DeliveryId) -> Option<Receipt> {
         self.get(id)?;
         Some(self.entries.remove(id.slot).receipt)
     }
 
-    /// Ends the keeping of all deliveries. Returns their receipts, oldest first.
+    /// Takes all receipts out, oldest first.
     pub(crate) fn remove_all(&mut self) -> Vec<Receipt> {
         let mut receipts = Vec::from_iter(self.entries.drain().map(|entry| entry.receipt));
         receipts.sort_by_key(Receipt::number);
@@ -290,7 +291,7 @@ impl Keeper {
     }
 }
 
-/// Sweeps.
+/// Renews leases, and finds lost deliveries.
 impl Keeper {
     /// Runs the sweeps and renewals that are due. Ready after a new [loss](Self::loss). One task must keep calling this.
     pub(crate) fn poll_losses(&mut self, context: &mut Context<'_>) -> Poll<()> {

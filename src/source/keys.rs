@@ -1,4 +1,4 @@
-//! The knowledge about keys that passes between a driver, its engine and a consumer.
+//! The facts about the keys of a queue, which pass from a driver through its engine to the consumer.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};

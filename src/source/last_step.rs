@@ -1,4 +1,4 @@
-//! Lets a `Drop` wait for the broker.
+//! Lets a `Drop` block until its *last step* has ended, such as closing a source or confirming the last acks of a stream.
 //!
 //! When `main` returns, its runtime drops all tasks, with the settlements that they have not sent. A `Drop` cannot tell
 //! whether `main` is about to return, and it cannot await. So it blocks its thread, while other threads do the work.

@@ -36,7 +36,7 @@ pub struct Prefetch {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Reader {
     /// True for a stream, whose loop takes the place of the workers.
-    pub(crate) is_loop: bool,
+    pub(crate) is_stream: bool,
     /// True if it keeps each delivery for as long as the program works on it, so that the broker needs no timeout.
     pub(crate) keeps_deliveries: bool,
     /// The longest `timeout` of a consumer and its routes.

@@ -1,3 +1,5 @@
+//! The ways to settle a message, and the cause that a nack carries.
+
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
@@ -6,12 +8,12 @@ use std::time::Duration;
 use crate::clock::backoff::Backoff;
 use crate::error::text::cut;
 
-/// The pauses of a worker or a loop after messages that returned at once, in a row. Without them, one such message could
+/// The pauses of a worker or a stream's loop after messages that returned at once, in a row. Without them, one such message could
 /// keep it busy.
 pub(crate) const REQUEUE_PAUSES: Backoff =
     Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
 
-/// The number of immediate retries of a message that are not paced. A job of BullMQ without a backoff has such retries.
+/// The number of immediate retries of a message that get no backoff. A BullMQ job without a backoff has such retries.
 pub(crate) const FREE_RETRIES: u32 = 10;
 
 /// A way to settle a message.

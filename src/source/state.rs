@@ -1,4 +1,6 @@
-//! The value that an engine shows to its consumer or stream. In the other direction, it gets a [`Prefetch`].
+//! The state that an engine shows to its consumer or stream, and the functions that reach it through source wrappers.
+//!
+//! The engine writes it to a `watch` channel. In the other direction, the engine gets a [`Prefetch`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +12,6 @@ use uuid::Uuid;
 use super::last_step::LastSteps;
 use super::{
     Capabilities, Delivery, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryLimits,
-   
 };
 use crate::broker::{Broker, QueueStats};
 use crate::clock::Clock;
@@ -38,7 +39,7 @@ pub struct SourceState {
     /// True if the next process continues the retries that wait in this one.
     pub(crate) stores_retries: bool,
     pub(crate) store_retry: StoreRetry,
-    /// Set by a look at the broker, until the next one or until messages arrive.
+    /// Set by a check at the broker, until the next one or until messages arrive.
     pub(crate) blockage: Option<Blockage>,
     /// Returns the place to which a message has gone that was just dead-lettered.
     pub(crate) dead_letter_destination: Arc<dyn Fn(&Message) -> Destination + Send + Sync>,
@@ -153,7 +154,12 @@ pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     engine_state(source).map(|state| state.borrow().keys).unwrap_or_default()
 }
 
-/// The next call for a message that has failed or is postponed.
+/// The next call for a message that has failed or is postponed, and waits in the process so that it keeps its place in its
+/// key.
+///
+/// After a timeout, a lost connection or a requeue, the broker delivers the message as its first attempt again. Without
+/// this value, a message that always fails might never become a dead letter. `engine/retries.rs` passes it on to other
+/// processes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RetryInPlace {
     pub(crate) attempt: u32,

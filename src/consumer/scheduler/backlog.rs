@@ -1,4 +1,7 @@
-//! Keeps received messages until they start: in order within a key, and in turns between keys.
+//! Keeps received messages until they start: in order within a key, and round-robin between keys. Does no I/O.
+//!
+//! A message first waits for a slot of its key, then for a slot of its route, and is then *ready* for the scheduler to
+//! start.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -7,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use crate::consumer::in_flight::{InFlight, Place, RouteTurn};
+use crate::consumer::in_flight::{InFlight, Place, RouteSlot};
 use crate::consumer::stall::{FailingKey, Streak};
 use crate::handler::Concurrency;
 use crate::message::Message;
@@ -18,8 +21,11 @@ type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
 ///
-/// A message takes a turn of its key while it waits for its route, or is ready, delayed or started. A key has a line exactly
-/// while one of its turns is taken. Messages wait in a line only while all turns are. The counts cover all collections.
+/// A message takes a slot of its key while it waits for its route, or is ready, delayed or started. A key has a
+/// [`KeyQueue`] exactly while one of its slots is taken. Messages wait in that queue only while all slots are. So each
+/// started message must return its slot with [`pass_key`](Self::pass_key), or its key is blocked for good.
+///
+/// `len`, `bytes`, `prime_suspects` and `held_by_retries` count the messages of all collections.
 #[derive(Default)]
 pub(super) struct Backlog {
     ready: Queue,
@@ -27,13 +33,13 @@ pub(super) struct Backlog {
     ready_small: Queue,
     /// Messages that wait for a retry in place or are set aside, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
-    lines: FxHashMap<u64, KeyQueue>,
+    queues: FxHashMap<u64, KeyQueue>,
     routes: RouteQueues,
-    /// Messages with a key that cannot join a line yet, because of one with [any key](Place::ANY_KEY).
+    /// Messages with a key that cannot join a key queue yet, because of one with [any key](Place::ANY_KEY).
     behind_any_key: Queue,
-    /// The failing keys whose retry has returned to the queue, until it has its turn again or the next release begins.
+    /// The failing keys whose retry has returned to the queue, until it has its slot again or the next release begins.
     interrupted: FxHashMap<u64, Box<FailingKey>>,
-    turns_per_key: usize,
+    slots_per_key: usize,
     arrivals: u64,
     len: usize,
     bytes: usize,
@@ -41,11 +47,12 @@ pub(super) struct Backlog {
     held_by_retries: usize,
 }
 
+/// The messages that wait for one key.
 #[derive(Default)]
 struct KeyQueue {
-    taken_turns: usize,
+    taken_slots: usize,
     waiting: Queue,
-    /// Set from the first retry or postponement in place until a turn of the key ends.
+    /// Set from the first retry or postponement in place until a slot of the key ends.
     failing: Option<Box<FailingKey>>,
     /// The place of the key's last retry among the delayed messages.
     last_delay: Option<(Instant, u64)>,
@@ -55,13 +62,13 @@ impl KeyQueue {
     /// Returns the number of messages that a retry now holds up for the first time.
     fn set_failing(&mut self, failing: Option<Box<FailingKey>>) -> usize {
         let begins = replace(&mut self.failing, failing).is_none() && self.failing.is_some();
-        if begins { self.waiting.iter_mut().map(|behind| hold(&mut behind.place)).sum() } else { 0 }
+        if begins { self.waiting.iter_mut().map(|behind| mark_held(&mut behind.place)).sum() } else { 0 }
     }
 }
 
 impl Backlog {
-    pub(super) fn new(turns_per_key: usize) -> Self {
-        Self { turns_per_key, ..Self::default() }
+    pub(super) fn new(slots_per_key: usize) -> Self {
+        Self { slots_per_key, ..Self::default() }
     }
 
     /// Sets the concurrency limit of each route. Call this before the first message arrives.
@@ -117,14 +124,14 @@ impl Backlog {
 
     /// Returns true if new messages with a key could only wait.
     pub(super) fn has_any_key(&self) -> bool {
-        !self.behind_any_key.is_empty() || self.lines.contains_key(&Place::ANY_KEY)
+        !self.behind_any_key.is_empty() || self.queues.contains_key(&Place::ANY_KEY)
     }
 
-    fn may_join_a_line(&self, place: &Place) -> bool {
+    fn may_join_key_queue(&self, place: &Place) -> bool {
         if place.key == Some(Place::ANY_KEY) {
-            self.lines.is_empty()
+            self.queues.is_empty()
         } else {
-            !self.lines.contains_key(&Place::ANY_KEY)
+            !self.queues.contains_key(&Place::ANY_KEY)
         }
     }
 
@@ -136,42 +143,42 @@ impl Backlog {
         if let (Some(key), Some(_)) = (place.key, place.resumes_at) {
             self.end_lost_retry(key, &in_flight.message);
         }
-        if place.key.is_some() && !(self.behind_any_key.is_empty() && self.may_join_a_line(place)) {
+        if place.key.is_some() && !(self.behind_any_key.is_empty() && self.may_join_key_queue(place)) {
             return self.behind_any_key.push_back(in_flight);
         }
-        self.join_line(in_flight);
+        self.join_key_queue(in_flight);
     }
 
-    /// Ends the wait of a retry that the broker has delivered again. Its lost line would otherwise take up room until then.
+    /// Ends the wait of a retry that the broker has delivered again. Its lost queue would otherwise take up room until then.
     fn end_lost_retry(&mut self, key: u64, delivered: &Message) {
-        let Some(line) = self.lines.get_mut(&key).filter(|line| line.failing.is_some()) else { return };
-        let waiting = line.last_delay.and_then(|wait| self.delayed.get_key_value(&wait));
+        let Some(queue) = self.queues.get_mut(&key).filter(|queue| queue.failing.is_some()) else { return };
+        let waiting = queue.last_delay.and_then(|wait| self.delayed.get_key_value(&wait));
         // Another process can return the retry of another message with this key.
         if waiting.is_some_and(|(_, waiting)| waiting.message.fingerprint() != delivered.fingerprint()) {
             return;
         }
-        self.interrupted.extend(line.failing.take().map(|failing| (key, failing)));
+        self.interrupted.extend(queue.failing.take().map(|failing| (key, failing)));
         let wait = waiting.map(|(wait, _)| *wait);
         wait.and_then(|wait| self.delayed.remove(&wait)).into_iter().for_each(|lost| self.push_ready(lost));
     }
 
     /// Moves on the messages for which no message with any key is in the way.
-    fn join_lines(&mut self) {
-        while self.behind_any_key.front().is_some_and(|next| self.may_join_a_line(&next.place)) {
-            self.behind_any_key.pop_front().into_iter().for_each(|next| self.join_line(next));
+    fn join_key_queues(&mut self) {
+        while self.behind_any_key.front().is_some_and(|next| self.may_join_key_queue(&next.place)) {
+            self.behind_any_key.pop_front().into_iter().for_each(|next| self.join_key_queue(next));
         }
     }
 
-    fn join_line(&mut self, mut in_flight: Box<InFlight>) {
+    fn join_key_queue(&mut self, mut in_flight: Box<InFlight>) {
         if let Some(key) = in_flight.place.key {
-            let line = self.lines.entry(key).or_default();
-            if line.taken_turns == self.turns_per_key {
-                if line.failing.is_some() {
-                    self.held_by_retries += hold(&mut in_flight.place);
+            let queue = self.queues.entry(key).or_default();
+            if queue.taken_slots == self.slots_per_key {
+                if queue.failing.is_some() {
+                    self.held_by_retries += mark_held(&mut in_flight.place);
                 }
-                return line.waiting.push_back(in_flight);
+                return queue.waiting.push_back(in_flight);
             }
-            line.taken_turns += 1;
+            queue.taken_slots += 1;
         }
         self.push_ready(in_flight);
     }
@@ -179,7 +186,7 @@ impl Backlog {
     fn push_ready(&mut self, mut in_flight: Box<InFlight>) {
         if let (Some(key), Some(due)) = (in_flight.place.key, in_flight.place.resumes_at.take()) {
             let failing = self.interrupted.remove(&key).or_else(|| failed_elsewhere(&in_flight));
-            self.held_by_retries += self.lines.entry(key).or_default().set_failing(failing);
+            self.held_by_retries += self.queues.entry(key).or_default().set_failing(failing);
             return self.add_delayed(in_flight, due);
         }
         if let Some(ready) = self.routes.join(in_flight) {
@@ -189,10 +196,10 @@ impl Backlog {
 
     fn add_delayed(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
         let wait = (until, in_flight.place.number);
-        if let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) {
-            line.last_delay = Some(wait);
+        if let Some(queue) = in_flight.place.key.and_then(|key| self.queues.get_mut(&key)) {
+            queue.last_delay = Some(wait);
         }
-        in_flight.place.route_turn = RouteTurn::None;
+        in_flight.place.route_slot = RouteSlot::None;
         self.delayed.insert(wait, in_flight);
     }
 
@@ -250,22 +257,22 @@ impl Backlog {
         Some(next)
     }
 
-    /// Passes the turn of a message to the next one of its key, which goes behind the other keys.
+    /// Passes the slot of a message to the next one of its key, which goes behind the other keys.
     pub(super) fn pass_key(&mut self, place: &Place) {
-        let Some(Entry::Occupied(mut line)) = place.key.map(|key| self.lines.entry(key)) else { return };
-        line.get_mut().failing = None;
-        match line.get_mut().waiting.pop_front() {
+        let Some(Entry::Occupied(mut queue)) = place.key.map(|key| self.queues.entry(key)) else { return };
+        queue.get_mut().failing = None;
+        match queue.get_mut().waiting.pop_front() {
             Some(next) => self.push_ready(next),
-            None if line.get().taken_turns > 1 => line.get_mut().taken_turns -= 1,
-            None => drop(line.remove()),
+            None if queue.get().taken_slots > 1 => queue.get_mut().taken_slots -= 1,
+            None => drop(queue.remove()),
         }
-        self.join_lines();
+        self.join_key_queues();
     }
 
-    /// Passes the turn of a message to the next one of its route.
+    /// Passes the slot of a message to the next one of its route.
     #[inline]
     pub(super) fn pass_route(&mut self, place: &Place) {
-        if let Some(next) = self.routes.pass_turn(place) {
+        if let Some(next) = self.routes.pass_slot(place) {
             self.add_ready(next);
         }
     }
@@ -279,21 +286,21 @@ impl Backlog {
 
     /// Records that a message has failed or is postponed, and keeps its key.
     pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, nack: &Nack, now: Instant) {
-        let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) else { return };
+        let Some(queue) = in_flight.place.key.and_then(|key| self.queues.get_mut(&key)) else { return };
         let failure = in_flight.verdict.failure.as_deref();
-        let earlier = line.failing.as_deref();
+        let earlier = queue.failing.as_deref();
         let since = failure.map_or(now, |failure| failure.began(now));
         let mut streak = earlier.map_or(Streak::new(since), |earlier| earlier.streak);
         streak.extend(in_flight.call.began, now);
         let cause = failure.map_or(nack.cause(), |failure| &failure.cause);
         let mut key = FailingKey::new(in_flight.key_text.as_deref(), &in_flight.message, cause, streak);
         key.is_postponed = failure.is_none() && earlier.is_none_or(|earlier| earlier.is_postponed);
-        self.held_by_retries += line.set_failing(Some(Box::new(key)));
+        self.held_by_retries += queue.set_failing(Some(Box::new(key)));
     }
 
     /// Returns the failing keys, each with the number of messages that wait for it.
     pub(super) fn failing_keys(&self) -> impl Iterator<Item = (&FailingKey, usize)> {
-        self.lines.values().filter_map(|line| Some((line.failing.as_deref()?, line.waiting.len())))
+        self.queues.values().filter_map(|queue| Some((queue.failing.as_deref()?, queue.waiting.len())))
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
@@ -309,7 +316,7 @@ impl Backlog {
 
     /// Returns the longest time since the fetch of a message that is not pinned.
     pub(super) fn longest_wait(&self, now: Instant) -> Duration {
-        let waiting = self.lines.values().map(|line| &line.waiting).chain([&self.behind_any_key]);
+        let waiting = self.queues.values().map(|queue| &queue.waiting).chain([&self.behind_any_key]);
         let firsts = waiting.filter_map(Queue::front);
         let places = firsts
             .chain(self.routes.iter())
@@ -332,8 +339,9 @@ impl Backlog {
             going
         };
         self.interrupted.clear();
-        // The lines come first, so that no turn passes to a message that leaves.
-        let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| split(&mut line.waiting)).collect();
+        // The key queues come first, so that no slot passes to a message that leaves.
+        let mut taken: Vec<_> =
+            self.queues.values_mut().flat_map(|queue| split(&mut queue.waiting)).collect();
         taken.extend(split(&mut self.behind_any_key));
         let behind_routes = self.routes.drain(&stays);
         let (ready, small, delayed) =
@@ -342,13 +350,13 @@ impl Backlog {
         (self.delayed, going) = delayed.into_iter().partition(|(_, in_flight)| stays(&in_flight.place));
         for in_flight in ready.into_iter().chain(small).chain(going.into_values()).chain(behind_routes) {
             let failing =
-                in_flight.place.key.and_then(|key| Some((key, self.lines.get_mut(&key)?.failing.take()?)));
+                in_flight.place.key.and_then(|key| Some((key, self.queues.get_mut(&key)?.failing.take()?)));
             self.interrupted.extend(failing);
             self.pass_route(&in_flight.place);
             self.pass_key(&in_flight.place);
             taken.push(in_flight);
         }
-        self.join_lines();
+        self.join_key_queues();
         taken.iter().for_each(|in_flight| self.count_out(&in_flight.place));
         taken.sort_by_key(|in_flight| in_flight.place.number);
         taken
@@ -356,7 +364,7 @@ impl Backlog {
 }
 
 /// Marks a message that waits behind a retry. Returns 1 if it was not marked before.
-fn hold(place: &mut Place) -> usize {
+fn mark_held(place: &mut Place) -> usize {
     usize::from(!replace(&mut place.is_held_by_retry, true))
 }
 
@@ -367,83 +375,83 @@ fn failed_elsewhere(InFlight { key_text, message, place, .. }: &InFlight) -> Opt
     (message.attempt() > 1).then(|| Box::new(FailingKey::new(key_text.as_deref(), message, &cause, streak)))
 }
 
-/// The line of each route that has a limit.
+/// Keeps the messages of each route that has reached its concurrency limit, so that they occupy no worker.
 ///
-/// A message takes a turn of its route while it is ready or in a call. Messages wait in a line only while all turns are taken.
+/// A message takes a slot of its route while it is ready or in a call. Messages wait here only while all slots are taken.
 #[derive(Default)]
 pub(super) struct RouteQueues {
     /// By the number of the route.
-    lines: Vec<Option<RouteQueue>>,
+    queues: Vec<Option<RouteQueue>>,
     waiting: usize,
 }
 
 struct RouteQueue {
     limit: Concurrency,
-    taken_turns: usize,
+    taken_slots: usize,
     waiting: VecDeque<Box<InFlight>>,
 }
 
 impl RouteQueues {
     pub(super) fn new(limits: &[Option<Concurrency>]) -> Self {
-        let line = |limit| RouteQueue { limit, taken_turns: 0, waiting: VecDeque::new() };
-        Self { lines: limits.iter().map(|limit| limit.map(line)).collect(), waiting: 0 }
+        let queue = |limit| RouteQueue { limit, taken_slots: 0, waiting: VecDeque::new() };
+        Self { queues: limits.iter().map(|limit| limit.map(queue)).collect(), waiting: 0 }
     }
 
-    /// Returns the number of messages in all lines.
+    /// Returns the number of messages in all queues.
     pub(super) fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// Returns the message that may start, if any. That can also be one for which the line has no room, so that the route's
+    /// Returns the message that may start, if any. That can also be one for which the queue has no room, so that the route's
     /// policy refuses it.
     #[inline]
     pub(super) fn join(&mut self, mut in_flight: Box<InFlight>) -> Option<Box<InFlight>> {
-        let Some(Some(line)) = self.lines.get_mut(in_flight.place.route) else { return Some(in_flight) };
-        if line.taken_turns < line.limit.max {
-            line.taken_turns += 1;
-            in_flight.place.route_turn = RouteTurn::Taken;
+        let Some(Some(queue)) = self.queues.get_mut(in_flight.place.route) else { return Some(in_flight) };
+        if queue.taken_slots < queue.limit.max {
+            queue.taken_slots += 1;
+            in_flight.place.route_slot = RouteSlot::Taken;
             return Some(in_flight);
         }
-        in_flight.place.route_turn = RouteTurn::None;
-        line.waiting.push_back(in_flight);
-        if line.waiting.len() <= line.limit.max_waiting {
+        in_flight.place.route_slot = RouteSlot::None;
+        queue.waiting.push_back(in_flight);
+        if queue.waiting.len() <= queue.limit.max_waiting {
             self.waiting += 1;
             return None;
         }
         let mut refused =
-            if line.limit.drops_oldest { line.waiting.pop_front() } else { line.waiting.pop_back() }?;
-        refused.place.route_turn = RouteTurn::Refused;
+            if queue.limit.drops_oldest { queue.waiting.pop_front() } else { queue.waiting.pop_back() }?;
+        refused.place.route_slot = RouteSlot::Refused;
         Some(refused)
     }
 
-    /// Ends the turn of a message. Returns the one that gets it.
+    /// Ends the slot of a message. Returns the one that gets it.
     #[inline]
-    pub(super) fn pass_turn(&mut self, place: &Place) -> Option<Box<InFlight>> {
-        if place.route_turn != RouteTurn::Taken {
+    pub(super) fn pass_slot(&mut self, place: &Place) -> Option<Box<InFlight>> {
+        if place.route_slot != RouteSlot::Taken {
             return None;
         }
-        let line = self.lines.get_mut(place.route)?.as_mut()?;
-        line.taken_turns -= 1;
-        let next = line.waiting.pop_front()?;
+        let queue = self.queues.get_mut(place.route)?.as_mut()?;
+        queue.taken_slots -= 1;
+        let next = queue.waiting.pop_front()?;
         self.waiting -= 1;
         self.join(next)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Box<InFlight>> {
-        self.lines.iter().flatten().flat_map(|line| &line.waiting)
+        self.queues.iter().flatten().flat_map(|queue| &queue.waiting)
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Box<InFlight>> {
-        self.lines.iter_mut().flatten().flat_map(|line| &mut line.waiting)
+        self.queues.iter_mut().flatten().flat_map(|queue| &mut queue.waiting)
     }
 
     /// Removes all messages, except each that `stays`.
     pub(super) fn drain(&mut self, stays: impl Fn(&Place) -> bool) -> Vec<Box<InFlight>> {
         let mut taken = Vec::new();
-        for line in self.lines.iter_mut().flatten() {
+        for queue in self.queues.iter_mut().flatten() {
             let (staying, going): (VecDeque<_>, VecDeque<_>) =
-                line.waiting.drain(..).partition(|in_flight| stays(&in_flight.place));
-            line.waiting = staying;
+                queue.waiting.drain(..).partition(|in_flight| stays(&in_flight.place));
+            queue.waiting = staying;
             taken.extend(going);
         }
         self.waiting -= taken.len();

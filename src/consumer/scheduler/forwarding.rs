@@ -5,6 +5,8 @@ use super::rules::Rules;
 /// The largest number of these calls. At a round trip of 20 ms, it allows 12,800 messages a second.
 const MAX_CALLS: usize = 256;
 
+/// The calls that wait for the broker to confirm their messages. Each successful [`begin`](Self::begin) needs an
+/// [`end`](Self::end) with the same size.
 #[derive(Default)]
 pub(in crate::consumer) struct Forwarding {
     calls: usize,

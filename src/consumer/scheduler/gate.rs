@@ -1,4 +1,7 @@
-//! Decides whether messages may start, from the wishes of the user and the state of the service behind the handler.
+//! Decides whether any message may start, from the user's pause or stop, the readiness, and the circuit breakers. Does no
+//! I/O.
+//!
+//! When the service behind the handler may have recovered, the gate admits one message at a time as a *trial*.
 
 use std::time::{Duration, Instant};
 
@@ -7,9 +10,9 @@ use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status};
 
 /// The longest time that other messages wait for a trial, in case its handler hangs.
-const TRIAL_LIMIT: Duration = Duration::from_secs(30);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The wish of the user.
+/// The state that the user has asked for.
 #[derive(Clone, Copy, PartialEq)]
 pub(in crate::consumer) enum Mode {
     Running,
@@ -36,6 +39,7 @@ enum Readiness {
 
 /// The one message that runs while the service is unproven, or a circuit is not closed.
 struct Trial {
+    /// The arrival number of the message.
     number: u64,
     until: Instant,
 }
@@ -122,7 +126,7 @@ impl Gate {
     }
 
     pub(super) fn start(&mut self, number: u64, now: Instant) {
-        self.trial = self.needs_trial().then(|| Trial { number, until: after(now, TRIAL_LIMIT) });
+        self.trial = self.needs_trial().then(|| Trial { number, until: after(now, TRIAL_TIMEOUT) });
     }
 
     /// Records the end of a call.
@@ -137,7 +141,7 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
-    use super::{Admission, Gate, Mode, TRIAL_LIMIT};
+    use super::{Admission, Gate, Mode, TRIAL_TIMEOUT};
     use crate::clock::{Clock, SystemClock};
 
     #[test]
@@ -150,7 +154,10 @@ mod tests {
             assert_eq!(gate.admission(now), Admission::One);
             gate.start(number, now);
             gate.finish(7, false);
-            assert_eq!((gate.admission(now), gate.deadline(now)), (Admission::None, Some(now + TRIAL_LIMIT)));
+            assert_eq!(
+                (gate.admission(now), gate.deadline(now)),
+                (Admission::None, Some(now + TRIAL_TIMEOUT))
+            );
             gate.finish(number, has_succeeded);
         }
         assert_eq!(gate.admission(now), Admission::All);
@@ -159,7 +166,7 @@ mod tests {
     #[test]
     fn an_open_circuit_closes_the_gate_for_a_while_and_a_stop_for_good() {
         let (mut gate, now) = (Gate::new(), SystemClock.now());
-        let later = now + TRIAL_LIMIT;
+        let later = now + TRIAL_TIMEOUT;
         gate.observe(true, Some(later));
         assert_eq!((gate.admission(now), gate.admission(later)), (Admission::None, Admission::One));
         gate.set_mode(Mode::Stopping);

@@ -10,16 +10,17 @@ use super::rules::Rules;
 use crate::clock::after;
 use crate::source::crashes::{IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
 
+/// The isolation of one consumer. It goes through each [`Stage`] for one suspect at a time, and does no I/O.
 #[derive(Default)]
 pub(super) struct Isolator {
     isolation: Option<Isolation>,
     budget: IsolationBudget,
-    pub(super) standing: Standing,
-    /// True if a loop has kept a delivery beyond a time limit, and has held some ever since. A loop that collects a batch settles
+    pub(super) exclusivity: Exclusivity,
+    /// True if a stream's loop has kept a delivery beyond a timeout, and has held some ever since. A stream's loop that collects a batch settles
     /// nothing before it gets more, so each of its batches waits only once.
     is_collecting: bool,
-    /// The number of a prime suspect that a loop holds. Its neighbours wait for it, even if the loop itself goes on.
-    held_by_loop: Option<(u64, Suspicion)>,
+    /// The number of a prime suspect that a stream's loop holds. Its neighbours wait for it, even if the loop itself goes on.
+    held_by_stream: Option<(u64, Suspicion)>,
 }
 
 #[derive(Clone, Copy)]
@@ -35,30 +36,30 @@ enum Stage {
     Draining,
     /// The other calls end while the suspect waits here.
     Clearing,
+    /// The suspect may start.
     Cleared,
-    Alone {
-        number: u64,
-        until: Instant,
-    },
+    /// The suspect with this arrival number runs. After `until`, other messages start beside it.
+    Alone { number: u64, until: Instant },
     /// The suspect is settled.
     Survived,
 }
 
 /// The relation of a consumer to the others in its process.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(in crate::consumer) enum Standing {
+pub(in crate::consumer) enum Exclusivity {
+    /// No consumer waits for another.
     #[default]
     Shared,
     /// The others wait for a prime suspect of this one.
     Exclusive,
-    /// This one waits for that of another.
+    /// This one waits for a prime suspect of another.
     Excluded,
 }
 
 impl Isolator {
     /// Returns true if an isolation in this process holds back the messages of this consumer.
     pub(super) fn is_isolating(&self) -> bool {
-        self.isolation.is_some() || self.standing == Standing::Excluded
+        self.isolation.is_some() || self.exclusivity == Exclusivity::Excluded
     }
 
     pub(super) fn runs_alone(&self) -> bool {
@@ -68,7 +69,7 @@ impl Isolator {
     pub(super) fn prime_suspect(&self) -> Option<Suspicion> {
         let isolated =
             self.isolation.map(|isolation| isolation.suspicion).filter(|suspicion| suspicion.is_prime());
-        isolated.or(self.held_by_loop.map(|(_, suspicion)| suspicion))
+        isolated.or(self.held_by_stream.map(|(_, suspicion)| suspicion))
     }
 
     pub(super) fn allows(&self, suspicion: Suspicion) -> bool {
@@ -76,9 +77,10 @@ impl Isolator {
     }
 
     pub(super) fn allows_start(&self) -> bool {
-        self.standing != Standing::Excluded
+        self.exclusivity != Exclusivity::Excluded
             && self.isolation.is_none_or(|Isolation { suspicion, stage, .. }| {
-                stage == Stage::Cleared && (!suspicion.is_prime() || self.standing == Standing::Exclusive)
+                stage == Stage::Cleared
+                    && (!suspicion.is_prime() || self.exclusivity == Exclusivity::Exclusive)
             })
     }
 
@@ -86,7 +88,7 @@ impl Isolator {
         let isolation = self.isolation.as_ref()?;
         match isolation.stage {
             Stage::Draining | Stage::Clearing => {
-                Some(after(isolation.since, isolation.suspicion.clearing_limit()))
+                Some(after(isolation.since, isolation.suspicion.clearing_timeout()))
             }
             Stage::Alone { until, .. } => Some(until),
             Stage::Cleared | Stage::Survived => None,
@@ -106,8 +108,8 @@ impl Isolator {
     pub(super) fn start(&mut self, number: u64, rules: &Rules, now: Instant) -> Option<Suspicion> {
         let Isolation { suspicion, stage, .. } = self.isolation.as_mut()?;
         *stage = Stage::Alone { number, until: after(now, suspicion.time_alone()) };
-        if rules.reader.is_loop && suspicion.is_prime() {
-            self.held_by_loop = Some((number, *suspicion));
+        if rules.reader.is_stream && suspicion.is_prime() {
+            self.held_by_stream = Some((number, *suspicion));
         }
         Some(*suspicion)
     }
@@ -115,7 +117,7 @@ impl Isolator {
     /// Records the settlement of a message. Returns true if it has run alone until now.
     pub(super) fn end(&mut self, message: u64, is_quiet: bool) -> bool {
         self.is_collecting &= !is_quiet;
-        self.held_by_loop.take_if(|(number, _)| *number == message);
+        self.held_by_stream.take_if(|(number, _)| *number == message);
         let Some(Isolation { stage, .. }) = &mut self.isolation else { return false };
         let was_alone = matches!(*stage, Stage::Alone { number, .. } if number == message);
         if was_alone {
@@ -156,9 +158,11 @@ impl Isolator {
             self.isolation.get_or_insert(Isolation { suspicion, since: now, stage: Stage::Clearing });
         isolation.suspicion = suspicion;
         let is_cleared = isolation.stage == Stage::Clearing
-            && (is_quiet || self.is_collecting || after(isolation.since, suspicion.clearing_limit()) <= now);
+            && (is_quiet
+                || self.is_collecting
+                || after(isolation.since, suspicion.clearing_timeout()) <= now);
         if is_cleared {
-            self.is_collecting = rules.reader.is_loop && !is_quiet;
+            self.is_collecting = rules.reader.is_stream && !is_quiet;
             if suspicion.is_prime() {
                 backlog.unpin_retries();
             }
@@ -171,14 +175,16 @@ impl Isolator {
     /// Returns true while a suspect runs alone or a drain lasts. Otherwise, ends that stage.
     fn continues(&mut self, backlog: &mut Backlog, rules: &Rules, is_quiet: bool, now: Instant) -> bool {
         let Some(Isolation { since, stage, suspicion }) = self.isolation else { return false };
-        let is_drained = is_quiet && self.standing != Standing::Shared && !backlog.has_prime_suspect();
+        let is_drained = is_quiet && self.exclusivity != Exclusivity::Shared && !backlog.has_prime_suspect();
         match stage {
             Stage::Alone { until, .. } if now < until && !self.is_collecting => return true,
-            Stage::Draining if !is_drained && now < after(since, suspicion.clearing_limit()) => return true,
+            Stage::Draining if !is_drained && now < after(since, suspicion.clearing_timeout()) => {
+                return true;
+            }
             Stage::Draining => self.isolation = None,
             Stage::Alone { .. } | Stage::Survived => {
                 self.isolation = None;
-                self.is_collecting |= rules.reader.is_loop && stage != Stage::Survived;
+                self.is_collecting |= rules.reader.is_stream && stage != Stage::Survived;
                 self.budget.spend(now.saturating_duration_since(since));
                 if !self.allows(Suspicion::Uncounted) {
                     backlog.limit_set_aside(0);
@@ -191,7 +197,7 @@ impl Isolator {
 
     /// Returns the reason why the next message must run alone.
     fn next_suspicion(&self, backlog: &Backlog) -> Option<Suspicion> {
-        let next = backlog.peek().filter(|_| self.standing != Standing::Excluded)?;
+        let next = backlog.peek().filter(|_| self.exclusivity != Exclusivity::Excluded)?;
         let own = next.place.suspicion.filter(|suspicion| self.allows(*suspicion));
         let is_bystander = backlog.has_prime_suspect() && self.allows(Suspicion::Bystander);
         own.or(is_bystander.then_some(Suspicion::Bystander))

@@ -1,4 +1,4 @@
-//! Combines the rate limit of a consumer with the limits that it shares.
+//! The rate limits of a consumer: its own, and those that it shares with other processes. Does no I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,9 +15,11 @@ const SLACK: Duration = Duration::from_millis(50);
 /// The starts within this fraction of a period share an entry, which bounds the memory.
 const RESOLUTION: u32 = 1_024;
 
+/// All rate limits of a consumer. A call starts only if each allows it.
 #[derive(Default)]
 pub(in crate::consumer) struct Rates {
     own: Option<Rate>,
+    /// The permits that `shared_limits.rs` has reserved.
     pub(in crate::consumer) shared: Option<Permits>,
 }
 
@@ -89,7 +91,9 @@ pub(in crate::consumer) struct RateLimit {
     pub(in crate::consumer) period: Duration,
 }
 
-/// The recent starts. `started` is the sum of the counts in `recent`, and never exceeds the limit.
+/// Spaces the starts evenly, so that no period has more than the limit.
+///
+/// `started` is the sum of the counts in `recent`, and never exceeds the limit.
 pub(super) struct Rate {
     limit: RateLimit,
     /// The time at which the last start was due.
@@ -98,6 +102,7 @@ pub(super) struct Rate {
     started: u32,
 }
 
+/// A group of starts that lie close together.
 struct Starts {
     first: Instant,
     last: Instant,

@@ -1,4 +1,4 @@
-//! The limits within which the scheduler starts messages.
+//! The limits within which the scheduler starts messages. `builder.rs` derives them from the settings and the source.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ pub(in crate::consumer) struct Rules {
     pub(in crate::consumer) order: Order,
     pub(in crate::consumer) retry_limits: RetryLimits,
     pub(in crate::consumer) reader: Reader,
-    /// True for a loop whose source has an order.
+    /// True for a stream whose source has an order.
     pub(in crate::consumer) is_sequential: bool,
+    /// The number of messages of one key that may run or settle at once.
     pub(in crate::consumer) per_key: usize,
     pub(in crate::consumer) is_partitioned: bool,
     /// False if the broker counts each delivery as an attempt.
@@ -43,7 +44,7 @@ pub(in crate::consumer) struct Rules {
 impl Rules {
     /// Returns the limits for the source, with room for this number of `further` messages.
     pub(in crate::consumer) fn prefetch(&self, further: usize) -> Prefetch {
-        let for_workers = if self.reader.is_loop { 0 } else { self.concurrency * self.batch_size };
+        let for_workers = if self.reader.is_stream { 0 } else { self.concurrency * self.batch_size };
         Prefetch {
             messages: self.max_waiting.saturating_add(for_workers + further),
             bytes: self.max_waiting_bytes,
@@ -117,9 +118,12 @@ impl Rules {
     }
 }
 
+/// The use that a consumer makes of keys.
 #[derive(Clone, Copy, PartialEq)]
 pub(in crate::consumer) enum Order {
     None,
+    /// `max_per_key`: the messages of a key start in order, but a retry waits in the broker, and frees its key.
     ByKey,
+    /// `ordered_by`: a failed message retries *in place*. It waits in the process, and keeps its key.
     ByKeyThroughRetries,
 }

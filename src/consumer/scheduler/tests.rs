@@ -29,7 +29,7 @@ const RULES: Rules = Rules {
     fixed_prefetch: None,
     retry_limits: crate::source::RetryLimits::NONE,
     reader: Reader {
-        is_loop: false,
+        is_stream: false,
         keeps_deliveries: true,
         call_timeout: None,
         counts_crashes: true,
@@ -193,7 +193,7 @@ fn waiting_messages_are_released_after_a_long_wait_or_while_the_service_is_down(
 }
 
 #[test]
-fn a_key_can_have_several_turns() {
+fn a_key_can_have_several_slots() {
     let mut run = Run::new(Rules { concurrency: 4, per_key: 2, ..RULES }, "a1 a2 a3 a4 b1");
     assert_eq!(
         [run.work(), run.settle("a2"), run.settle("b1"), run.settle("a1")],

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{self, Handle};
 use tokio::sync::Notify;
 
-use super::{CLEARING_LIMIT, Suspicion};
+use super::{CLEARING_TIMEOUT, Suspicion};
 use crate::clock::{Clock, within};
 
 #[derive(Default)]
@@ -109,7 +109,7 @@ impl Neighbours {
 
     /// Asks the others to wait, and gives them some time to end their calls. Returns `None` if one of them has asked first.
     pub(crate) async fn exclude(&self, suspicion: Suspicion) -> Option<Exclusion> {
-        let limit = CLEARING_LIMIT * 2 + suspicion.time_alone();
+        let limit = CLEARING_TIMEOUT * 2 + suspicion.time_alone();
         let number = next_number();
         let is_first = self.group.update(|state| {
             let is_first = self.request_of_other(state).is_none();
@@ -120,7 +120,7 @@ impl Neighbours {
             is_first
         });
         let exclusion = is_first.then(|| Exclusion { group: Arc::clone(&self.group), number })?;
-        within(&*self.clock, CLEARING_LIMIT, self.until(|state| state.active.len() <= 1)).await;
+        within(&*self.clock, CLEARING_TIMEOUT, self.until(|state| state.active.len() <= 1)).await;
         Some(exclusion)
     }
 
