@@ -385,7 +385,7 @@ impl Capabilities {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// Messages can arrive, or the broker answers.
+    /// Messages can arrive, or the broker responds.
     Ready,
     /// The check of a broker has failed. For a source, the last fetch, settlement or dead-lettering failed less than a minute
     /// ago, and it keeps trying.

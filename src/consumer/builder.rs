@@ -252,8 +252,9 @@ macro_rules! setters {
             /// # }
             /// ```
             ///
-            /// Each message is decoded twice: when it arrives, and for its call. If the codec has a transient error, or waits for
-            /// more than 5 s, the message may have any key, so it runs alone. With a router, use `ordered_by` and `field_key`.
+            /// Each message is decoded twice: when it arrives, and for its call. If the codec has a transient error, or
+            /// waits for more than 5 s, the message may have any key, so it runs alone. With a router, use `ordered_by` and
+            /// `field_key`.
             pub fn ordered_by_payload<K: Hash>(mut self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
                 self.settings.ordered_by = Some(KeyOf::of_payload(self.decoder.clone(), key));
                 self
@@ -264,10 +265,10 @@ macro_rules! setters {
         impl<H, T: 'static $(, $output)?> $builder<H, T $(, $output)?> {
             /// Receives messages only while `ready` is true. Its value can be the result of a health check.
             ///
-            /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next one),
-            /// unless the policy has no retries, or the message has its own attempts. When it becomes true again, messages start
-            /// one at a time until one succeeds. The next one waits for at most 30 s, in case a handler hangs. Dropping the sender
-            /// has the effect of `true`.
+            /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the
+            /// next one), unless the policy has no retries, or the message has its own attempts. When it becomes true
+            /// again, messages start one at a time until one succeeds. The next one waits for at most 30 s, in case a
+            /// handler hangs. Dropping the sender has the effect of `true`.
             pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
                 self.settings.readiness = Some(ready);
                 self

@@ -142,7 +142,7 @@ pub type Payloads<T> = BoxStream<'static, Result<(T, StreamDelivery)>>;
 
 /// A message of a [`Deliveries`](Deliveries) stream.
 ///
-/// If it is dropped without a settlement, as when a stream's loop ends with `?`, the message is requeued. One that has returned before is
+/// If it is dropped without a settlement, as when a loop ends with `?`, the message is requeued. One that has returned before is
 /// [postponed](crate::guide::reference::streams#dropped-deliveries) instead, so that the loop gets past it.
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
@@ -176,7 +176,7 @@ impl StreamDelivery {
     /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
     /// The value in `Ok` must be [`Done`], as `()` is.
     ///
-    /// **This does not wait for the broker's confirmation**, so that a stream's loop needs no round trip for each message. Dropping the
+    /// **This does not wait for the broker's confirmation**, so that a loop needs no round trip for each message. Dropping the
     /// stream waits for it instead, for up to 10 s. If your next step depends on the confirmation, call [`ack`](Self::ack) or
     /// [`nack`](Self::nack). On a current-thread runtime, a drop cannot wait, so `settle` does.
     ///
@@ -203,7 +203,7 @@ impl StreamDelivery {
     /// # Errors
     ///
     /// Like [`MessageSource::nack`](crate::MessageSource::nack), but a failure that shows only later is just logged. The
-    /// message is then delivered again, so a stream's loop can go on.
+    /// message is then delivered again, so a loop can go on.
     pub fn settle<T: Done, E: Into<BoxError> + 'static>(
         mut self,
         result: Result<T, E>,

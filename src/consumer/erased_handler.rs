@@ -26,7 +26,8 @@ pub(super) enum Results {
 pub(super) trait ErasedHandler: Send + Sync {
     /// Decodes at least one message, and calls the handler with the payloads.
     ///
-    /// The messages without one go into `failures` before the handler starts, so that neither its panic nor its timeout affects them.
+    /// The messages without one go into `failures` before the handler starts, so that neither its panic nor its timeout
+    /// affects them.
     fn call<'a>(
         &'a self,
         contexts: &'a mut Batch<Context>,

@@ -38,7 +38,8 @@ pub(super) struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Waits for messages, until the scheduler no longer wants them. Clears `is_quick` if several were wanted, and none was there.
+    /// Waits for messages, until the scheduler no longer wants them. Clears `is_quick` if several were wanted, and none was
+    /// there.
     pub(super) async fn receive(
         mut self,
         wanted: usize,

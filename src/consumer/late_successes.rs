@@ -53,7 +53,8 @@ impl LateSuccesses {
 
     /// Uses up the success for an earlier delivery of this message. Returns false if there is none.
     ///
-    /// A success that does not cover the message is forgotten, too. Otherwise, it would cover the next delivery of that message.
+    /// A success that does not cover the message is forgotten, too. Otherwise, it would cover the next delivery of that
+    /// message.
     #[inline]
     pub(super) fn take(&mut self, message: &Message, broker: &Capabilities, now: Instant) -> bool {
         self.recent.remove(message).is_some_and(|success| success.covers(message, broker, now))

@@ -54,7 +54,7 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
     match Suspicion::of(message, notes.losses, control.capabilities)? {
         // This process has survived one of its deliveries.
         Suspicion::Uncounted if *notes != Notes::default() => None,
-        // Each check at a dead letter can be a delivery.
+        // Each time that a tool lists a dead letter can count as a delivery.
         Suspicion::Uncounted if is_dead_letter_queue(&control.queue) => None,
         suspicion if control.rules.limits_deliveries => Some(suspicion),
         suspicion if control.rules.fixed_prefetch.is_some() => suspicion.with_counted_deploys(),

@@ -60,7 +60,7 @@ pub enum StallReason {
     Source,
     /// A [check of the source](crate::guide::reference::connecting#changes-on-the-server) has found that it cannot get messages.
     Blocked,
-    /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not answer, or a user with a higher
+    /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not respond, or a user with a higher
     /// rate takes all its calls.
     SharedLimit,
     /// Messages wait for the [concurrency limit](crate::handler::WithPolicies::concurrency) of their route, whose calls have

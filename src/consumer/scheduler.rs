@@ -793,7 +793,8 @@ impl Releases {
         self.review.as_ref().map(|review| review.at)
     }
 
-    /// Asks for the release of messages that wait for too long, or that another consumer could handle while this one is blocked.
+    /// Asks for the release of messages that wait for too long, or that another consumer could handle while this one is
+    /// blocked.
     #[inline]
     fn review(&mut self, backlog: &Backlog, rules: &Rules, rates: &Rates, status: Status, now: Instant) {
         let is_blocked = rules.order != Order::ByKeyThroughRetries

@@ -51,7 +51,7 @@ const LOG: &str = "windlass::deliveries";
 /// While the stream may not receive, the time between two checks whether the program has closed its source.
 const CLOSE_CHECK: Duration = Duration::from_secs(1);
 
-/// The delays for a `Nack::retry` of a stream's loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
+/// The delays for a `Nack::retry` of the loop, after its free ones. They are few, because RabbitMQ needs a queue for each.
 const RETRY_DELAYS: Backoff =
     Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
 

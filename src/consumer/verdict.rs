@@ -81,7 +81,8 @@ pub(super) fn decide(
     Verdict { outcome, settlement: nack.into(), failure }
 }
 
-/// Returns the requeue that replaces a nack, if the service is known to be away or busy, and the program has left the nack open.
+/// Returns the requeue that replaces a nack, if the service is known to be away or busy, and the program has left the nack
+/// open.
 fn wait_for_service(
     error: &HandlerError,
     chosen: &Nack,

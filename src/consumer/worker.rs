@@ -8,15 +8,13 @@
 //!   +-------------------------------+
 //! ```
 //!
+//! # Quick handlers
+//!
 //! With a quick handler, the trips to the source would cost more than the calls. So a worker whose last call was quick
-//! receives for all free workers, and leaves its ack for a later batch.
-//!
-//! # Work for each batch
-//!
-//! With a quick handler, a worker receives for all free workers, and the acks go to the source together. A message then takes
-//! the consumer's lock once: the worker ends one call and starts the next in the same step. Acks wait for each other only
-//! while another worker is free to send them, so a slow call delays none. Behind a wrapper, each worker receives for itself.
-//! An event, a span and a cancellation token are created only if something uses them.
+//! receives for all free workers, and leaves its ack for a later batch. The acks go to the source together. A message then
+//! takes the consumer's lock once: the worker ends one call and starts the next in the same step. Acks wait for each other
+//! only while another worker is free to send them, so a slow call delays none. Behind a wrapper, each worker receives for
+//! itself. An event, a span and a cancellation token are created only if something uses them.
 //!
 //! Workers do not take several messages for themselves, although that would save the remaining lock. A handler that blocks
 //! would hold up the others of its group, and a pause could not stop them.
@@ -31,7 +29,7 @@
 //! | 2. It waits in the engine. | `engine/sweep.rs` | `engine/buffer.rs` and `delayed.rs` hold the messages, and `retries.rs` the refused retries. |
 //! | 3. A worker receives messages. | `consumer/intake.rs`, `engine.rs`, `engine/receive.rs` | Each becomes an `InFlight` of `consumer/in_flight.rs`, with a key from `keys.rs` and a route from `handler/routes.rs`. |
 //! | 4. They wait for their turn. | `consumer/control.rs` | `consumer/scheduler.rs` decides, with the parts in `scheduler/`. `lifecycle.rs` admits and starts each message. |
-//! | 5. The payload is decoded, and the handler is called. | `consumer/call.rs`, `callee.rs`, `timing.rs`, `handler/decoder.rs`, `guard.rs` | `handler/context.rs`, `handler/event.rs` and `consumer/running.rs` describe the call. |
+//! | 5. The payload is decoded, and the handler is called. | `consumer/call.rs`, `erased_handler.rs`, `handler/decoder.rs`, `guard.rs` | `handler/context.rs`, `handler/event.rs` and `consumer/running.rs` describe the call. |
 //! | 6. The result becomes a settlement. | `consumer/verdict.rs` | `on_result.rs` chooses one, and `handler/retry_policy.rs` has the delays. |
 //! | 7. The settlement reaches the broker. | `consumer/settle.rs`, `engine/settle.rs` | `engine/batches.rs` groups the actions, and `reply.rs` returns their results. |
 //! | 8. The result is reported. | `consumer/report.rs` | `consumer/log.rs`, `stall.rs` |

@@ -260,8 +260,8 @@ impl<T> State<T> {
 
     /// Returns the number of messages that can be fetched now.
     ///
-    /// It is 0 unless the source is open, during a pause after a failure, and while retries that wait in this process
-    /// exceed the limit in bytes.
+    /// It is 0 while the source is released or closing, during a pause after a failure, and while retries that wait in
+    /// this process exceed the limit in bytes.
     ///
     /// Otherwise, the goal is the messages that receivers wait for, plus the read-ahead. Three things lower it:
     ///

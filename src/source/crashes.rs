@@ -32,7 +32,8 @@ const MAX_UNSETTLED: u32 = 20;
 /// crashes all count. A consumer whose retry policy has more attempts allows that many.
 pub(crate) const MAX_DELIVERIES: u32 = 1_000;
 
-/// The environment variable with the suspects and the failing messages that an operator wants to dead-letter, separated by commas.
+/// The environment variable with the suspects and the failing messages that an operator wants to dead-letter, separated by
+/// commas.
 ///
 /// SQS and RabbitMQ cannot remove a single message from outside, but the next process is sure to receive it.
 const POISON_IDS: &str = "WINDLASS_POISON_IDS";

@@ -358,7 +358,7 @@ impl Keeper {
         false
     }
 
-    /// Looks for running deliveries that the broker has taken back. Returns true if it has found one.
+    /// Finds running deliveries that the broker has taken back. Returns true if it has found one.
     fn check_running(&mut self, now: Instant) -> bool {
         let running = self.entries.iter().filter_map(|(slot, entry)| {
             let is_running = matches!(entry, Entry { lease: Lease::None, usage: Usage::Running, .. });

@@ -11,8 +11,8 @@ pub struct KeyFacts {
     pub max_per_key: Option<u32>,
     /// True if messages wait in the broker for their keys. A batch then does not wait for more messages.
     pub has_waiting: bool,
-    /// True for a keyed queue whose broker only delivers in order, as RabbitMQ and Kafka do. Its consumer or stream must run one
-    /// message of a key at a time, and retry in place. This is known when the source opens, and does not change.
+    /// True for a keyed queue whose broker only delivers in order, as RabbitMQ and Kafka do. Its consumer or stream must
+    /// run one message of a key at a time, and retry in place. This is known when the source opens, and does not change.
     pub is_left_to_consumer: bool,
     /// True if the program has declared the queue itself and never asked for keys, although the arguments allow them.
     pub(crate) are_optional: bool,

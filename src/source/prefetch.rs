@@ -66,7 +66,8 @@ impl Prefetch {
     /// The default of `max_prefetch`.
     pub(crate) const DEFAULT_MAX: usize = 2_000;
 
-    /// Returns the prefetch of a single active consumer that asks for `messages`. AMQP has 16 bits for it, and 0 means no limit.
+    /// Returns the prefetch of a single active consumer that asks for `messages`. AMQP has 16 bits for it, and 0 means no
+    /// limit.
     pub(crate) fn for_single_consumer(messages: usize) -> usize {
         messages.clamp(1, u16::MAX.into())
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::clock::backoff::Backoff;
 use crate::error::text::cut;
 
-/// The pauses of a worker or a stream's loop after messages that returned at once, in a row. Without them, one such message could
-/// keep it busy.
+/// The pauses of a worker or a stream's loop after messages that returned at once, in a row. Without them, one such message
+/// could keep it busy.
 pub(crate) const REQUEUE_PAUSES: Backoff =
     Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
 

@@ -39,7 +39,7 @@ pub struct SourceState {
     /// True if the next process continues the retries that wait in this one.
     pub(crate) stores_retries: bool,
     pub(crate) store_retry: StoreRetry,
-    /// Set by a check at the broker, until the next one or until messages arrive.
+    /// Set by a check of the broker, until the next one or until messages arrive.
     pub(crate) blockage: Option<Blockage>,
     /// Returns the place to which a message has gone that was just dead-lettered.
     pub(crate) dead_letter_destination: Arc<dyn Fn(&Message) -> Destination + Send + Sync>,

@@ -162,7 +162,7 @@ impl Backlog {
         wait.and_then(|wait| self.delayed.remove(&wait)).into_iter().for_each(|lost| self.push_ready(lost));
     }
 
-    /// Moves on the messages for which no message with any key is in the way.
+    /// Moves messages into their key queues, until one must wait for a message with [any key](Place::ANY_KEY).
     fn join_key_queues(&mut self) {
         while self.behind_any_key.front().is_some_and(|next| self.may_join_key_queue(&next.place)) {
             self.behind_any_key.pop_front().into_iter().for_each(|next| self.join_key_queue(next));

@@ -16,8 +16,8 @@ pub(super) struct Isolator {
     isolation: Option<Isolation>,
     budget: IsolationBudget,
     pub(super) exclusivity: Exclusivity,
-    /// True if a stream's loop has kept a delivery beyond a timeout, and has held some ever since. A stream's loop that collects a batch settles
-    /// nothing before it gets more, so each of its batches waits only once.
+    /// True if a stream's loop has kept a delivery beyond a timeout, and has held some ever since. A loop that collects a
+    /// batch settles nothing before it gets more, so each of its batches waits only once.
     is_collecting: bool,
     /// The number of a prime suspect that a stream's loop holds. Its neighbours wait for it, even if the loop itself goes on.
     held_by_stream: Option<(u64, Suspicion)>,

@@ -58,8 +58,9 @@ impl Rules {
         }
     }
 
-    /// Returns true if retries in place and the messages behind them count toward `max_waiting`. Usually they do not, because
-    /// failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and a fixed one cannot grow.
+    /// Returns true if retries in place and the messages behind them count toward `max_waiting`. Usually they do not,
+    /// because failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and
+    /// a fixed one cannot grow.
     #[inline]
     pub(in crate::consumer) fn counts_retries(&self) -> bool {
         self.max_waiting < Prefetch::DEFAULT_MAX || self.fixed_prefetch.is_some()
@@ -70,8 +71,8 @@ impl Rules {
         self.longest_wait.is_some_and(|limit| wait >= limit)
     }
 
-    /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one redelivery is
-    /// enough for a suspicion.
+    /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one
+    /// redelivery is enough for a suspicion.
     pub(in crate::consumer) fn keeps_order_of_queue(&self) -> bool {
         self.is_sequential || self.has_exact_attempts && self.concurrency == 1
     }
@@ -100,12 +101,14 @@ impl Rules {
             && !self.nears_delivery_limit(in_flight)
     }
 
-    /// Returns true if the broker would soon drop the message. Its retry must then be a copy in the broker, which has a new count.
+    /// Returns true if the broker would soon drop the message. Its retry must then be a copy in the broker, which has a new
+    /// count.
     pub(in crate::consumer) fn nears_delivery_limit(&self, in_flight: &InFlight) -> bool {
         self.retry_limits.safe_deliveries.is_some_and(|safe| in_flight.message.unsettled_deliveries() >= safe)
     }
 
-    /// Returns true if a retry in place returns to the queue with the messages that wait for it, before the broker takes it back.
+    /// Returns true if a retry in place returns to the queue with the messages that wait for it, before the broker takes it
+    /// back.
     pub(in crate::consumer) fn requeues_retries(&self) -> bool {
         self.retry_limits.has_consumer_timeout && self.longest_wait.is_some()
     }
