@@ -12,40 +12,33 @@
 //! The built-in brokers implement the same traits. Test yours with `conformance_tests!`, from the feature `conformance`.
 //! [Writing a driver](crate::guide::reference::writing_a_driver) has a complete example.
 
-// `fetch`, `settle`, `sweep`, `check` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
-// as an argument.
+// `driver.rs`, `facts.rs` and `checks.rs` have the contract. `shared.rs` has the lock, and `state.rs` what it protects.
+// `receive.rs`, `fetch.rs`, `settle.rs`, `retries.rs`, `sweep.rs`, `release.rs` and `keys.rs` add the operations to
+// `Shared`. The other files are mostly parts of the state, which do no I/O and take the time as an argument.
 
-mod allowance;
 mod batches;
 mod budget;
 mod buffer;
-mod check;
 mod checks;
 mod crashes;
 mod delayed;
 mod driver;
-mod dropped;
 mod facts;
 mod fetch;
-mod guard;
-mod holds;
-mod key_watch;
 mod keys;
-mod lease;
 pub(crate) mod log;
-mod pace;
-mod parallel;
+mod parallel_fetches;
+mod priority_probe;
+mod read_ahead;
 mod receive;
 mod recovery;
 mod release;
 mod reply;
 mod retries;
 mod retry_marker;
-mod retry_store;
 mod settle;
 mod shared;
 mod state;
-mod surplus;
 mod sweep;
 
 use std::fmt;
@@ -69,11 +62,10 @@ use tokio::sync::watch;
 pub use crate::source::json;
 pub use checks::{Check, Findings};
 pub use driver::{Action, Credit, Driver, EditMarker, Fetch};
-pub use facts::SourceFacts;
+pub use facts::{RetryStore, SourceFacts, WaitingRetry};
+pub use priority_probe::SortedQueue;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) use retry_marker::RETRY_MARKER_EXPIRY;
-pub use retry_store::{RetryStore, WaitingRetry};
-pub use surplus::SortedQueue;
 
 pub use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Change, CheckText, Emptying, Estimates, FindCaveats, Grant, Hold,
@@ -82,7 +74,7 @@ pub use crate::broker::backend::{
     Survey, Tools, Totals, View, Visitor,
 };
 pub use crate::message::scheduling::PriorityScale;
-pub use crate::source::destination::Destination;
+pub use crate::source::dead_letter::Destination;
 pub use crate::source::retry_limits::RetryLimits;
 
 use self::recovery::Call;
@@ -108,11 +100,12 @@ impl<D: Driver> Engine<D> {
         Self(Shared::new(driver, clock))
     }
 
-    /// Creates a source like [`new`](Self::new), and lets its driver [check](Driver::check) at the broker for the first time.
+    /// Creates a source like [`new`](Self::new), and runs the first [check](Driver::check) if the driver [needs
+    /// checks](SourceFacts::needs_checks).
     ///
     /// # Errors
     ///
-    /// The error of that look.
+    /// The error of that check.
     pub async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
         let engine = Self::new(driver, clock);
         engine.0.check_first().await?;
@@ -162,8 +155,8 @@ impl<D: Driver> MessageSource for Engine<D> {
         }
         self.0.with(|state| {
             state.budget.limits = limits;
-            state.has_served_loop |= limits.reader.is_loop;
-            self.0.publish(state);
+            state.has_served_stream |= limits.reader.is_stream;
+            self.0.update_watched(state);
         });
         true
     }
@@ -189,7 +182,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
-        self.0.check_place(&receipt, &nack);
+        self.0.warn_of_reordering(&receipt, &nack);
         Box::pin(self.0.settle("nack", &[receipt], &nack.into()).map(first_error))
     }
 
@@ -232,6 +225,6 @@ impl<D: Driver> fmt::Debug for Engine<D> {
 
 impl<D: Driver> Drop for Engine<D> {
     fn drop(&mut self) {
-        dropped::close(&self.0);
+        release::close_dropped(&self.0);
     }
 }

@@ -6,9 +6,7 @@
 mod background;
 pub(crate) mod crashes;
 mod custom;
-mod dead_letter;
-pub(crate) mod destination;
-mod drop_guard;
+pub(crate) mod dead_letter;
 mod drops;
 pub(crate) mod expiry;
 #[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
@@ -32,9 +30,7 @@ mod options;
 mod prefetch;
 mod receipt;
 mod retention;
-mod retry_in_place;
 pub(crate) mod retry_limits;
-mod risk;
 mod settlement;
 mod state;
 
@@ -45,28 +41,25 @@ use futures::future::{BoxFuture, join_all, ready};
 use tokio::sync::watch;
 
 pub use dead_letter::DeadLetter;
-pub use options::{Body, SourceOptions};
+pub use options::{Body, Risk, SourceOptions};
 pub use prefetch::Prefetch;
 pub(crate) use prefetch::{PartitionLimits, Reader};
 pub use receipt::Receipt;
-pub use risk::Risk;
 pub use settlement::{Cause, Nack, Settlement};
 
 pub(crate) use background::{Background, BackgroundKeeper};
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
-pub(crate) use destination::{Destination, log_dead_letter};
-pub(crate) use drop_guard::DropGuard;
-pub(crate) use drops::Drops;
+pub(crate) use dead_letter::{Destination, log_dead_letter};
+pub(crate) use drops::{DropGuard, Drops};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub use keys::KeyFacts;
 pub(crate) use keys::LastKeyFacts;
 pub(crate) use receipt::Issuer;
 pub(crate) use retention::within_retention;
-pub(crate) use retry_in_place::RetryInPlace;
 pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 pub(crate) use state::{
-    Blockage, ReadStats, SourceState, describe, engine_state, innermost, key_facts, tell_engine,
+    Blockage, ReadStats, RetryInPlace, SourceState, describe, engine_state, innermost, key_facts, tell_engine,
 };
 
 use crate::clock::{Clock, SystemClock};
@@ -392,7 +385,7 @@ impl Capabilities {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// Messages can arrive, or the broker answers.
+    /// Messages can arrive, or the broker responds.
     Ready,
     /// The check of a broker has failed. For a source, the last fetch, settlement or dead-lettering failed less than a minute
     /// ago, and it keeps trying.

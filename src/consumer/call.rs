@@ -1,4 +1,7 @@
-//! Calls the handler for a message or a batch, within the user's limits.
+//! Calls the handler for a message or a batch, within its circuit breaker, timeout and tracing span.
+//!
+//! A worker calls [`Caller::handle`] without the consumer's lock, between `lifecycle::start` and `lifecycle::end`. It
+//! leaves a verdict on each message, and settles none: `settle.rs` does that.
 
 use std::future::poll_fn;
 use std::iter::repeat_n;
@@ -10,18 +13,19 @@ use futures::future::select;
 use futures::poll;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
+use tracing::field::{Empty, display};
 
-use super::callee::{Callee, Results};
 use super::control::Control;
+use super::erased_handler::{ErasedHandler, Results};
 use super::in_flight::{Batch, InFlight};
-use super::lifecycle;
+use super::lifecycle::{self, LOG};
 use super::on_result::{OnResult, Output, default_on_error};
-use super::span::{self, LOG};
 use super::verdict::Verdict;
 use crate::error::warnings::limited_error;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
 use crate::message::Message;
+use crate::message::trace::{Spans, set_sender};
 use crate::source::{Cause, Nack, Settlement};
 
 /// The result for one message.
@@ -34,7 +38,7 @@ struct Ended {
 /// The handler, with the user's rules around it.
 pub(super) struct Caller {
     pub(super) control: Arc<Control>,
-    pub(super) handler: Box<dyn Callee>,
+    pub(super) handler: Box<dyn ErasedHandler>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) on_result: Option<OnResult>,
 }
@@ -49,7 +53,7 @@ impl Caller {
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
         let mut contexts = Batch::with_capacity(batch.len());
         batch.iter().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
-        let (span, mut results) = (span::begin(&self.control, batch), Batch::new());
+        let (span, mut results) = (begin_span(&self.control, batch), Batch::new());
         {
             let mut call = pin!(self.call(&mut contexts, &first, &mut results));
             // `instrument` would enter the span once more, only to drop the future.
@@ -84,7 +88,7 @@ impl Caller {
             if may_have_given_up && in_flight.call.is_made {
                 self.keep_message(&mut in_flight.verdict);
             }
-            span::end(in_flight);
+            end_span(in_flight);
         }
     }
 
@@ -103,7 +107,7 @@ impl Caller {
         contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));
     }
 
-    /// Decodes and calls within the circuit breaker and the time limit. Adds a result for each context.
+    /// Decodes and calls within the circuit breaker and the timeout. Adds a result for each context.
     async fn call(&self, contexts: &mut Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
         let (Control { clock, shutdown, rules, .. }, count) = (&*self.control, contexts.len());
         // A retry of several messages counts like a first attempt, or one failed batch could become hundreds of calls.
@@ -126,17 +130,17 @@ impl Caller {
             only.is_handled &= first.is_handled();
         }
         // A message that a router has ignored says nothing about the service.
-        let telling = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
+        let relevant = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
         if let Some(admitted) = admitted
-            && let Some(telling) =
-                telling.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))
+            && let Some(relevant) =
+                relevant.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))
         {
-            admitted.finish(&telling.result);
+            admitted.finish(&relevant.result);
         }
     }
 
-    /// Replaces an ack or a dead letter with a requeue. A handler that stops at its token can return any result, so only
-    /// another call shows whether the work is done.
+    /// Replaces an ack or a dead letter with a requeue, after the call was cancelled. A handler that stops at its
+    /// cancellation token can return any result, so only another call shows whether the work is done.
     #[cold]
     fn keep_message(&self, verdict: &mut Verdict) {
         if verdict.returning().is_none() {
@@ -151,6 +155,7 @@ impl Caller {
             && self.control.shutdown.is_cancelled()
     }
 
+    /// Returns the verdict for a result. `first_failed` is the first failed message of the batch, whose jitter all share.
     fn decide(
         &self,
         in_flight: &InFlight,
@@ -210,4 +215,82 @@ fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut Batch<
         Err(error) => Err(error),
     };
     each.extend(repeat_n(for_all, count).map(erase));
+}
+
+macro_rules! process_span {
+    ($control:expr, $($fields:tt)+) => {
+        tracing::info_span!(
+            target: LOG,
+            "process",
+            otel.name = %Escaped(format_args!("process {}", $control.queue)),
+            otel.kind = "consumer",
+            otel.status_code = Empty,
+            messaging.system = $control.system,
+            messaging.operation.name = "process",
+            messaging.operation.type = "process",
+            messaging.destination.name = %Escaped(&$control.queue),
+            $($fields)+
+        )
+    };
+}
+
+/// Returns the span for a call of these messages. With full spans, each message keeps one of its own until its verdict.
+///
+/// The span of a batch links to them, and the call of a single message runs in that of the message.
+#[inline]
+fn begin_span(control: &Control, batch: &mut [Box<InFlight>]) -> Option<Span> {
+    match Spans::wanted() {
+        Spans::None => None,
+        spans => Some(call_span(control, spans, batch)),
+    }
+}
+
+fn call_span(control: &Control, spans: Spans, batch: &mut [Box<InFlight>]) -> Span {
+    let mut called = Batch::from_iter(batch.iter_mut().filter(|in_flight| in_flight.call.is_made));
+    match (spans, &mut called[..]) {
+        (Spans::Full, [only]) => {
+            let span = message_span(control, &only.message);
+            only.call.span = Some(Box::new(span.clone()));
+            span
+        }
+        (Spans::Full, all) => {
+            let span = process_span!(control, messaging.batch.message_count = all.len());
+            for in_flight in all {
+                let own = message_span(control, &in_flight.message);
+                span.follows_from(&own);
+                in_flight.call.span = Some(Box::new(own));
+            }
+            span
+        }
+        (_, [only]) => tracing::info_span!(target: LOG, "process", messaging.message.id = only.message.id()),
+        (_, all) => tracing::info_span!(target: LOG, "process", messaging.batch.message_count = all.len()),
+    }
+}
+
+fn message_span(control: &Control, message: &Message) -> Span {
+    let span = process_span!(
+        control,
+        messaging.message.id = message.id(),
+        messaging.message.conversation_id = message.conversation_id(),
+        messaging.message.body.size = message.body().len(),
+        error.type = Empty,
+        windlass.attempt = message.attempt(),
+        windlass.outcome = Empty,
+        windlass.settlement = Empty,
+    );
+    set_sender(&span, message);
+    span
+}
+
+/// Records the verdict in the span of a message, and closes the span.
+fn end_span(InFlight { call, verdict: Verdict { outcome, settlement, .. }, .. }: &mut InFlight) {
+    let Some(span) = call.span.take() else { return };
+    span.record("windlass.outcome", outcome.name());
+    span.record("windlass.settlement", display(Escaped(settlement)));
+    if let Outcome::Failed(error) = outcome {
+        span.record("error.type", error.name());
+        if !matches!(error, HandlerError::Later { .. }) {
+            span.record("otel.status_code", "ERROR");
+        }
+    }
 }

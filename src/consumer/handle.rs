@@ -1,4 +1,6 @@
-//! The user's control of a running consumer.
+//! The user's control of a running consumer, and the validation of the limits that it can change.
+//!
+//! Each method only reads or changes the shared state of `control.rs`. The tasks of `supervisor.rs` react to that.
 
 use std::fmt;
 use std::pin::pin;
@@ -8,20 +10,23 @@ use std::time::Duration;
 use futures::future::select;
 use tokio::task;
 
-use super::clocked;
 use super::control::{Control, LOG};
-use super::limits::{check_concurrency, check_rate_limit};
+use super::controlled_clock;
 use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Health;
 
+/// The highest `max_concurrent`. Each needs a task.
+const MOST_WORKERS: usize = 65_536;
+
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
 #[derive(Clone)]
 #[must_use = "the consumer stops when its last handle is dropped"]
 pub struct ConsumerHandle(Arc<StopOnDrop>);
 
+/// Begins the shutdown when the last handle is gone. The tasks of the consumer hold only the `Control`.
 struct StopOnDrop(Arc<Control>);
 
 impl Drop for StopOnDrop {
@@ -74,7 +79,7 @@ impl ConsumerHandle {
     pub async fn wait(&self) -> ShutdownReport {
         select(
             pin!(self.0.0.until(|view| view.status == Status::Stopped)),
-            clocked::watch_shutdown(&self.0.0),
+            controlled_clock::watch_shutdown(&self.0.0),
         )
         .await;
         self.0.0.read(|state| state.report.clone()).unwrap_or_default()
@@ -194,4 +199,27 @@ impl fmt::Debug for ConsumerHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerHandle").field("status", &self.status()).finish_non_exhaustive()
     }
+}
+
+pub(super) fn check_concurrency(operation: &'static str, max: usize) -> Result<()> {
+    match max {
+        1..=MOST_WORKERS => Ok(()),
+        _ => Err(invalid(operation, format!("`max_concurrent` is {max}; use 1 to {MOST_WORKERS}"))),
+    }
+}
+
+pub(super) fn check_rate_limit(
+    operation: &'static str,
+    RateLimit { calls, period }: RateLimit,
+) -> Result<()> {
+    let fix = match calls {
+        0 => "allow at least 1 call, or pause the consumer",
+        _ if period.is_zero() => "use a longer period, such as 1 s",
+        _ => return Ok(()),
+    };
+    Err(invalid(operation, format!("`rate_limit` is {calls} calls in {period:?}; {fix}")))
+}
+
+pub(super) fn invalid(operation: &'static str, text: String) -> Error {
+    Error::new(ErrorKind::Invalid, operation).with_message(text)
 }

@@ -1,11 +1,11 @@
-//! The progress that a consumer reports.
+//! The public types in which a consumer reports its progress. `stall.rs` decides which one applies.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::error::Escaped;
 
-/// The answer of [`ConsumerHandle::progress`](super::ConsumerHandle::progress).
+/// The result of [`ConsumerHandle::progress`](super::ConsumerHandle::progress).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Progress {
@@ -60,7 +60,7 @@ pub enum StallReason {
     Source,
     /// A [check of the source](crate::guide::reference::connecting#changes-on-the-server) has found that it cannot get messages.
     Blocked,
-    /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not answer, or a user with a higher
+    /// The store of a [shared limit](super::QueueConsumer::shared_limit) fails or does not respond, or a user with a higher
     /// rate takes all its calls.
     SharedLimit,
     /// Messages wait for the [concurrency limit](crate::handler::WithPolicies::concurrency) of their route, whose calls have

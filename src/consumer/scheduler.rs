@@ -8,16 +8,18 @@
 //!                     |   ^                               |
 //!             release v   +------------- delay -----------+
 //! ```
+//!
+//! - The **backlog** has the waiting messages.
+//! - The **gate** closes for all messages alike: for a pause, a stop, a service that is not ready, or an open circuit.
+//! - A **release** requeues waiting messages, except those that are *pinned*, unless it takes all.
+//! - A **retry in place** waits in the backlog instead of the broker, and keeps its key.
+//! - An **isolation** runs a suspected poison message alone.
 
 mod backlog;
 mod forwarding;
 mod gate;
 mod isolation;
-mod rate;
 mod rates;
-mod refill;
-mod releases;
-mod route_lines;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -26,8 +28,8 @@ use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 pub(super) use gate::Mode;
-pub(super) use isolation::Standing;
-pub(super) use rate::RateLimit;
+pub(super) use isolation::Exclusivity;
+pub(super) use rates::RateLimit;
 pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
@@ -35,12 +37,10 @@ use self::forwarding::Forwarding;
 use self::gate::{Admission, Gate};
 use self::isolation::Isolator;
 use self::rates::Rates;
-use self::refill::{Refill, Space};
-use self::releases::{Releases, Scope};
 use super::in_flight::InFlight;
 use super::progress::StallReason;
 use super::stall::FailingKey;
-use super::status::{Status, ThrottleReason};
+use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::{after, earliest};
 use crate::handler::Concurrency;
 use crate::source::crashes::Suspicion;
@@ -52,6 +52,15 @@ const MAX_SETTLING: usize = 4_096;
 /// The memory that the consumer needs beside a message. It counts for those beyond `max_waiting`, or millions could fit.
 /// The default limit in bytes then also ends before RabbitMQ's largest prefetch of 65,535.
 const OVERHEAD_BYTES: usize = 2_048;
+
+/// The number of places for which a refill waits, unless that is more than an eighth of the backlog.
+const MAX_REFILL_STEP: usize = 100;
+
+/// The longest time by which that delays the next message in the queue, whose key may be free.
+const LONGEST_REFILL_PAUSE: Duration = Duration::from_secs(2);
+
+/// The time between two checks whether waiting messages must return to the queue.
+const RELEASE_REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The next step of a free worker.
 #[derive(Clone, Copy)]
@@ -70,6 +79,8 @@ pub(super) enum Step {
 /// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
 /// no waiting message may start, or once after each retry in place. Call [`advance`](Self::advance) after each change, and at the
 /// [`deadline`](Self::deadline).
+///
+/// It lives in the state of `control.rs`, under the consumer's lock.
 pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
@@ -81,10 +92,12 @@ pub(super) struct Scheduler {
     refill: Refill,
     releases: Releases,
     isolator: Isolator,
-    /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve it.
+    /// True if the last call was a retry in place. The queue then comes first, or retries that are always due would starve
+    /// it.
     has_retried: bool,
-    /// The number of messages for which the limits of the source have further room.
+    /// The number of messages by which the source's prefetch was last raised, for retries in place.
     further_prefetch: usize,
+    /// The earliest time for the next [search](Self::key_that_blocks_partition) of all keys.
     next_key_search: Option<Instant>,
     /// True from a pause until its release.
     is_pausing: bool,
@@ -95,10 +108,11 @@ pub(super) struct Scheduler {
     /// The number and the size of the messages that run or settle.
     started: usize,
     started_bytes: usize,
+    /// The number of messages whose call has ended, and whose settlement has not.
     settling: usize,
 }
 
-/// Answers questions.
+/// Queries.
 impl Scheduler {
     /// Returns true if a call may start now. The backlog counts a message as ready only if its key is free.
     #[inline]
@@ -210,13 +224,13 @@ impl Scheduler {
         }
     }
 
-    /// Returns the number of free workers. A loop can always take another message.
+    /// Returns the number of free workers. A stream's loop can always take another message.
     fn free(&self) -> usize {
         let busy = self.running.saturating_sub(self.forwarding.calls());
-        if self.rules.reader.is_loop { 1 } else { self.rules.concurrency.saturating_sub(busy) }
+        if self.rules.reader.is_stream { 1 } else { self.rules.concurrency.saturating_sub(busy) }
     }
 
-    /// Returns the number of calls, or of the deliveries that a loop holds.
+    /// Returns the number of calls, or of the deliveries that a stream's loop holds.
     pub(super) fn running(&self) -> usize {
         self.running
     }
@@ -367,7 +381,7 @@ impl Scheduler {
     }
 
     /// Returns the [failing key](Self::failing_key), if its partition can deliver no further message. The search covers
-    /// all keys, so after one, the answer is `None` for a second.
+    /// all keys, so after one, the result is `None` for a second.
     pub(super) fn key_that_blocks_partition(&mut self, now: Instant) -> Option<&FailingKey> {
         if !self.rules.is_partitioned || !self.cannot_grow() || self.next_key_search > Some(now) {
             return None;
@@ -390,7 +404,7 @@ impl Scheduler {
 
     /// Returns true if the consumer is excluded, and has returned all its messages.
     pub(super) fn stands_by(&self) -> bool {
-        self.isolator.standing == Standing::Excluded
+        self.isolator.exclusivity == Exclusivity::Excluded
             && self.in_flight() == 0
             && !self.is_pausing
             && !self.is_releasing()
@@ -405,7 +419,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns the next time at which an answer can change by itself.
+    /// Returns the next time at which a result can change by itself.
     #[inline]
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let mut next = self.releases.deadline();
@@ -431,7 +445,7 @@ impl Scheduler {
     /// size starts at once. An incomplete one starts when its wait is over, or earlier if it cannot grow because the backlog is
     /// full, or because the broker holds back the other messages for their keys.
     ///
-    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
+    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the results are 100, 100 and
     /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
     /// then while settlements run: each frees a key, whose next message can join the batch.
     fn next_call(&self, now: Instant) -> usize {
@@ -493,9 +507,9 @@ impl Scheduler {
         self.is_pausing = self.gate.mode() == Mode::Paused;
     }
 
-    pub(super) fn set_standing(&mut self, standing: Standing) {
-        self.isolator.standing = standing;
-        self.is_pausing |= standing == Standing::Excluded;
+    pub(super) fn set_exclusivity(&mut self, exclusivity: Exclusivity) {
+        self.isolator.exclusivity = exclusivity;
+        self.is_pausing |= exclusivity == Exclusivity::Excluded;
     }
 
     pub(super) fn set_concurrency(&mut self, concurrency: usize) {
@@ -679,5 +693,127 @@ impl Scheduler {
 
     pub(super) fn end_release(&mut self) {
         self.releases.running = None;
+    }
+}
+
+/// Lets a full backlog make room for many messages before it receives again.
+///
+/// Behind a busy key, each settlement frees one place. Filling it at once would take one fetch for each message.
+#[derive(Default)]
+struct Refill {
+    paused_until: Option<Instant>,
+}
+
+impl Refill {
+    /// Returns the end of the pause, if there is one.
+    fn deadline(&self) -> Option<Instant> {
+        self.paused_until
+    }
+
+    fn is_paused(&self) -> bool {
+        self.paused_until.is_some()
+    }
+
+    /// Begins a pause if the backlog is nearly full. `began` is the start of the call that has just made room, so a slow
+    /// call causes no pause.
+    fn note_progress(&mut self, space: Space, began: Instant) {
+        if !self.is_paused() && space.free <= space.step / 4 {
+            self.paused_until = Some(after(began, LONGEST_REFILL_PAUSE));
+        }
+    }
+
+    /// Ends the pause when there is enough room, or when waiting would not make more.
+    fn review(&mut self, space: Space, is_moving: bool, now: Instant) {
+        self.paused_until.take_if(|end| space.free >= space.step || !is_moving || *end <= now);
+    }
+}
+
+/// The places in a backlog, for messages of its average size.
+#[derive(Clone, Copy)]
+struct Space {
+    free: usize,
+    /// The number of free places that are worth a refill.
+    step: usize,
+}
+
+impl Space {
+    /// `room` is the number of further messages that may arrive, whatever their size.
+    fn of(backlog: &Backlog, rules: &Rules, room: usize) -> Self {
+        let size = backlog.bytes().checked_div(backlog.len()).unwrap_or(0).max(1);
+        let free = room.min(rules.max_waiting_bytes.saturating_sub(backlog.bytes()) / size);
+        Self { free, step: MAX_REFILL_STEP.min(backlog.len().min(rules.max_waiting) / 8) }
+    }
+}
+
+/// The waiting messages that return to the queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Unpinned,
+    All,
+}
+
+/// The releases of a consumer, one after another. Also decides when waiting messages have waited for too long.
+#[derive(Default)]
+struct Releases {
+    wanted: Option<Scope>,
+    /// The number of messages in the release that runs.
+    running: Option<usize>,
+    review: Option<Review>,
+}
+
+/// The next check for messages that must be released, and whether the consumer was blocked when it was planned.
+struct Review {
+    at: Instant,
+    was_blocked: bool,
+}
+
+impl Releases {
+    /// Returns true if a release is wanted or runs. Nothing starts meanwhile, or it could overtake the released messages.
+    fn are_pending(&self) -> bool {
+        self.wanted.is_some() || self.running.is_some()
+    }
+
+    fn is_due(&self) -> bool {
+        self.wanted.is_some() && self.running.is_none()
+    }
+
+    fn want(&mut self, scope: Scope) {
+        self.wanted = self.wanted.max(Some(scope));
+    }
+
+    /// Begins the release that [is due](Self::is_due). Returns its messages, oldest first.
+    fn begin(&mut self, backlog: &mut Backlog) -> Option<Vec<Box<InFlight>>> {
+        let scope = self.wanted.take()?;
+        let messages = backlog.drain(|place| place.is_pinned && scope == Scope::Unpinned);
+        self.running = Some(messages.len());
+        Some(messages)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.review.as_ref().map(|review| review.at)
+    }
+
+    /// Asks for the release of messages that wait for too long, or that another consumer could handle while this one is
+    /// blocked.
+    #[inline]
+    fn review(&mut self, backlog: &Backlog, rules: &Rules, rates: &Rates, status: Status, now: Instant) {
+        let is_blocked = rules.order != Order::ByKeyThroughRetries
+            && (matches!(status, Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen))
+                || rates.is_closed() && backlog.len() > 0);
+        if let Some(review) = self.review.take_if(|review| review.at <= now)
+            && !self.are_pending()
+        {
+            if review.was_blocked && is_blocked {
+                self.want(Scope::All);
+            } else if rules.is_overdue(backlog.longest_wait(now)) {
+                self.want(Scope::Unpinned);
+            }
+        }
+        // Only an engine without an order returns its prefetched messages by itself.
+        let keeps_messages = rules.order != Order::None || !rules.has_engine;
+        let may_release_waiting = backlog.len() > 0 && (is_blocked || rules.longest_wait.is_some());
+        if self.review.is_none() && (may_release_waiting || is_blocked && keeps_messages) {
+            self.review = Some(Review { at: after(now, RELEASE_REVIEW_INTERVAL), was_blocked: is_blocked });
+        }
     }
 }

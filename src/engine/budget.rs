@@ -1,8 +1,10 @@
-//! Converts the prefetch limit in bytes to a number of messages, from the sizes seen.
+//! Converts the prefetch limit in bytes to a number of messages, because most brokers limit a fetch only by count.
+//!
+//! Does no I/O. `fetch.rs` reports the size of each message, and `state.rs` asks how many more fit.
 
 use std::collections::VecDeque;
 
-use super::pace::MAX_AHEAD;
+use super::read_ahead::MAX_AHEAD;
 use crate::source::Prefetch;
 
 /// The largest size of one fetch. A client holds several copies of a reply while it reads it.
@@ -16,6 +18,7 @@ const LARGEST_FETCH: usize = 8 << 20;
 pub(super) struct Budget {
     pub(super) limits: Prefetch,
     sizes: VecDeque<usize>,
+    /// The sum of `sizes`.
     sum: usize,
 }
 

@@ -1,9 +1,8 @@
-//! The facts that a driver reports about its queue.
+//! The facts that a driver reports about its queue, including where it can store retries that wait in the process.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::retry_store::RetryStore;
-use super::surplus::SortedQueue;
+use super::priority_probe::SortedQueue;
 use crate::error::Error;
 use crate::source::{Capabilities, KeyFacts, Reader, RetryLimits};
 
@@ -50,22 +49,28 @@ pub struct SourceFacts {
     pub is_worth_repeating: fn(&Error) -> bool,
     /// True if the engine must call [`check`](super::Driver::check). Default: false.
     pub needs_checks: bool,
-    /// The number of connections to the broker that were lost so far. When it grows, the engine looks again. Default: 0.
+    /// The number of connections to the broker that were lost so far. When it grows, the engine checks again, and does not
+    /// take the redeliveries that follow for crashes. Default: 0.
     pub lost_connections: u64,
     /// True if the [name of the queue](super::Driver::queue_name) is that of a topic, which dead letters then record.
     /// Default: false.
     pub is_subscriber: bool,
     /// The place for retries that wait in the process. Default: none.
     pub retry_store: RetryStore,
-    /// True if the queue has a single active consumer, and so promises an order.
+    /// True if the broker delivers the queue to one consumer at a time, as with RabbitMQ's single active consumer. The
+    /// engine then avoids steps that would move a message to the end of the queue. Default: false.
     pub has_single_consumer: bool,
     /// The limits of the broker that can end the retries of a message early. Default: none.
     pub retry_limits: RetryLimits,
-    /// True if each request is billed or has a quota, so that full batches matter more than quick acks.
+    /// True if each request is billed or has a quota, as on SQS. The engine then sends one batch of acks at a time, and
+    /// prefers full batches to quick acks. Default: false.
     pub has_costly_requests: bool,
-    /// True while a recent warning about the connection explains why the broker is unreachable.
+    /// True if the driver has just logged a warning that the broker is unreachable. The engine then logs none of its own
+    /// for a fetch that fails with `Disconnected` or `Timeout`. Default: false.
     pub is_outage_logged: bool,
-    /// Set if the queue sorts by priority, and only its own order is at stake.
+    /// Set it if the queue sorts by priority, but delivers requeued messages before urgent ones, as a RabbitMQ quorum
+    /// queue does. The engine may then reorder its prefetched messages by priority, so leave it out if anything relies on
+    /// their order. Default: none.
     pub sorted: Option<SortedQueue>,
 }
 
@@ -102,5 +107,44 @@ impl SourceFacts {
             store if reader.counts_crashes => store,
             _ => RetryStore::None,
         }
+    }
+}
+
+/// The place in which a driver stores retries that wait in the process, as those of an ordered consumer do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RetryStore {
+    /// There is none, so their attempts start again in the next process.
+    None,
+    /// In the attempt and a header of each message, through [`note_mark`](super::Driver::note_mark). This needs a broker
+    /// that can change a message without settling it, or as it requeues it.
+    Message,
+    /// Beside each message, through [`note_retry`](super::Driver::note_retry) and
+    /// [`noted_retry`](super::Driver::noted_retry). This needs a broker whose messages have positions.
+    Position,
+    /// In one value for the whole queue, through [`read_retry_marker`](super::Driver::read_retry_marker) and
+    /// [`edit_retry_marker`](super::Driver::edit_retry_marker). The engine then recognizes a message by its content.
+    Marker,
+}
+
+/// The next call for a message that has failed, and waits without a settlement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WaitingRetry {
+    /// The attempt of that call.
+    pub attempt: u32,
+    /// The end of its delay.
+    pub due: SystemTime,
+}
+
+impl WaitingRetry {
+    /// Returns `None` for a time that the system cannot represent.
+    pub(crate) fn from_millis(attempt: u32, due: u64) -> Option<Self> {
+        Some(Self { attempt, due: UNIX_EPOCH.checked_add(Duration::from_millis(due))? })
+    }
+
+    /// Returns the Unix time, rounded up so that no retry runs early.
+    pub(crate) fn due_millis(self) -> u64 {
+        let due = self.due.duration_since(UNIX_EPOCH).unwrap_or_default();
+        due.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
     }
 }

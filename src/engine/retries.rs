@@ -1,31 +1,35 @@
-//! Stores the retries that wait in this process, so that the next process continues them.
+//! Handles the retries that wait in this process instead of the broker.
 //!
-//! Such a message stays unsettled, and returns to its queue when the process ends. Without a record of its failures, its
-//! attempts would start again at each deploy, and it might never become a dead letter. No settlement depends on that record:
-//! if it is lost, the message only gets further attempts.
+//! There are two kinds. An ordered consumer retries *in place*, so that later messages of the key cannot overtake. And the
+//! engine *holds* a retry that the broker refuses to schedule.
+//!
+//! Such a message stays unsettled, and returns to its queue when the process ends. So its attempt is stored in the
+//! driver's [`RetryStore`]. Otherwise, its attempts would start again at each deploy, and it might never become a dead
+//! letter. No settlement depends on that record: if it is lost, the message only gets further attempts.
 
 use std::mem::replace;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::buffer::Claim;
-use super::driver::{CALL_LIMIT, Driver};
+use super::delayed::{Delay, Delayed};
+use super::driver::{Action, CALL_TIMEOUT, Driver};
+use super::facts::{RetryStore, WaitingRetry};
 use super::recovery::is_unreachable;
 use super::reply::Reply;
 use super::retry_marker::edit;
-use super::retry_store::{RetryStore, WaitingRetry};
 use super::shared::{LOG, Locked, Shared};
 use super::state::State;
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{Reader, Receipt, RetryInPlace};
+use crate::source::{DeadLetter, Reader, Receipt, RetryInPlace};
 
-/// The time limit for reading the marker. Fetched messages wait meanwhile.
-const READ_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for reading the marker. Fetched messages wait meanwhile.
+const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which a release or a close waits for the marker, which the next process reads when the messages return.
-const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const MARKER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a write, in which further changes gather. A crash loses those.
 const WRITE_PAUSE: Duration = Duration::from_millis(250);
@@ -34,7 +38,122 @@ const WRITE_PAUSE: Duration = Duration::from_millis(250);
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(600);
 
-/// Follows the deliveries.
+/// The memory of a held message besides its content: its entries here and in the driver.
+const HOLD_OVERHEAD: usize = 2_048;
+
+/// After a transient refusal, the time until the broker is asked again.
+const RESEND_DELAY: Duration = Duration::from_secs(30);
+
+/// The time without a refused retry after which the next one gets a warning again.
+const REFUSAL_WARNING_GAP: Duration = Duration::from_secs(600);
+
+/// Holds the retries that the broker refuses.
+impl<D: Driver> Shared<D> {
+    /// Holds a message for its delay, or until the broker is asked again.
+    ///
+    /// The delivery stays unsettled, and counts as in flight. So it returns to the queue if the source ends. While such
+    /// messages exceed the limit in bytes, the source fetches nothing.
+    pub(super) fn hold_retry(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        claim: Claim<D::Token>,
+        (message, delay): (Message, Duration),
+        refusal: &Error,
+    ) {
+        let (queue, now) = (self.driver.queue_name(), self.clock.now());
+        // A refused dead letter has its own warning.
+        let is_retry = DeadLetter::pending(&message).is_none();
+        if is_retry
+            && state.recovery.held_at.replace(now).is_none_or(|last| after(last, REFUSAL_WARNING_GAP) <= now)
+        {
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(refusal)),
+                "the broker refused to schedule a retry, so retries are waiting in this process's memory instead \
+                 (no message is lost); the error has the cause, such as a slow broker or a missing permission (see \
+                 `docs/reference/existing_queues.md`)"
+            );
+        }
+        self.driver.set_in_use(&claim.token, false);
+        let wait = if refusal.is_transient() { delay.min(RESEND_DELAY) } else { delay };
+        let (receipt, retry) =
+            (Receipt::new(), RetryInPlace { attempt: message.attempt(), due: after(now, delay) });
+        let message = message.without_origin_header().with_unsettled_deliveries(0);
+        self.hold_until(state, receipt.duplicate(), (message, claim), after(now, wait), delay - wait);
+        // A broker that refuses the retry would refuse a marker, too.
+        if is_retry && retry.attempt > 1 && self.driver.facts().retry_store == RetryStore::Position {
+            self.store_retry(state, &receipt, retry);
+        }
+        // At once, because the broker may have stored an earlier try of this retry, whose reply was lost.
+        self.renew(state, receipt.number(), Reply::Unwanted);
+        if state.delayed.held_bytes() > state.budget.limits.bytes
+            && !replace(&mut state.recovery.has_warned_of_full_prefetch, true)
+        {
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(refusal)),
+                "no new messages are being fetched, because retries that the broker refused to schedule have \
+                 filled `max_prefetch_bytes`; fix the cause of the refusal, such as a missing permission"
+            );
+        }
+    }
+
+    /// Holds a message until the `end`, after which the `rest` of its delay remains.
+    pub(super) fn hold_until(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        receipt: Receipt,
+        (message, claim): (Message, Claim<D::Token>),
+        end: Instant,
+        rest: Duration,
+    ) {
+        let bytes = message.size() + HOLD_OVERHEAD;
+        state.buffer.hold(&receipt, message, claim, end);
+        self.delay(state, end, Delay::Hold { receipt, bytes, rest });
+        self.start_reviews(state);
+        self.update_watched(state);
+    }
+
+    /// Makes a held message ready, or returns the action that offers it to the broker again.
+    pub(super) fn end_hold(
+        state: &mut Locked<'_, D>,
+        receipt: Receipt,
+        rest: Duration,
+    ) -> Option<(Claim<D::Token>, Action)> {
+        let letter = state.buffer.message(&receipt).and_then(DeadLetter::pending);
+        if letter.is_none() && (rest.is_zero() || state.is_closing()) {
+            state.buffer.restore(receipt);
+            return None;
+        }
+        let held = state.buffer.remove(&receipt)?;
+        let retry = || Action::Retry { message: held.message, delay: rest };
+        Some((held.claim, letter.map_or_else(retry, Action::DeadLetter)))
+    }
+
+    /// Renews the leases of held messages, and frees the memory of those that the buffer has forgotten.
+    pub(super) fn review_holds(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
+        let mut all = replace(&mut state.delayed, Delayed::new());
+        while let Some((end, delays)) = all.pop(|_| true) {
+            for delay in delays {
+                match &delay {
+                    Delay::Hold { receipt, .. } if state.buffer.message(receipt).is_none() => continue,
+                    Delay::Hold { receipt, .. } => self.renew_hold(state, receipt.number(), now),
+                    Delay::Action(..) => {}
+                }
+                state.delayed.push(end, delay);
+            }
+        }
+    }
+
+    /// Renews a lease of which a quarter has passed. The next review is at most another quarter away.
+    fn renew_hold(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, now: Instant) {
+        if let (Some(lease), Some(claim)) = (self.lease.get(), state.buffer.claim(number))
+            && after(claim.leased_at, lease / 4) <= now
+        {
+            self.renew(state, number, Reply::Unwanted);
+        }
+    }
+}
+
+/// Stores the attempts of deliveries, and restores them on a redelivery.
 impl<D: Driver> Shared<D> {
     /// Stores the next attempt of a delivery. Returns true if its next delivery in this source is sure to continue with it.
     pub(super) fn store_retry(
@@ -165,7 +284,7 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn read_marker(&self) {
-        let read = self.limit("read retries", READ_LIMIT, async {
+        let read = self.with_timeout("read retries", MARKER_READ_TIMEOUT, async {
             let _guard = self.marker_access.lock().await;
             let stored = self.call("read retries", || self.driver.read_retry_marker()).await?;
             self.with(|state| state.marker.read(&stored, self.clock.now(), self.clock.wall()));
@@ -196,11 +315,11 @@ impl<D: Driver> Shared<D> {
             state.marker.is_writing = !state.marker.changes().is_empty();
             state.marker.is_writing
         }) {
-            let written = self.limit("store retries", CALL_LIMIT, self.write_changes()).await;
+            let written = self.with_timeout("store retries", CALL_TIMEOUT, self.write_changes()).await;
             self.with(|state| {
                 state.marker.failure = written.clone().err();
                 self.warn_about_marker(state);
-                self.publish(state);
+                self.update_watched(state);
             });
             self.progressed.notify_waiters();
             match written {
@@ -258,7 +377,7 @@ impl<D: Driver> Shared<D> {
                 progressed.await;
             }
         };
-        Box::pin(within(&*self.clock, FLUSH_LIMIT, flushed)).await;
+        Box::pin(within(&*self.clock, MARKER_FLUSH_TIMEOUT, flushed)).await;
     }
 }
 

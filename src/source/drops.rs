@@ -1,4 +1,4 @@
-//! The rule for a delivery that a loop or a wrapper drops without a settlement.
+//! The rule for a delivery that a stream's loop or a source wrapper drops without a settlement.
 //!
 //! A `break` or a cancelled future drops a healthy message, so the first drop only requeues it. But a message at which the
 //! program fails would then be the first one again, also after each restart. So one that has returned before is postponed.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::retention::within_retention;
-use super::{Cause, Nack, SourceState};
+use super::{Cause, Nack, Receipt, SourceState};
 use crate::clock::Clock;
 use crate::clock::backoff::Backoff;
 use crate::error::warnings::{WarningLimit, limited_warn};
@@ -78,4 +78,33 @@ fn returns(message: &Message, source: &SourceState) -> Option<u32> {
     let returns = if broker.exact_attempts { message.returns()? } else { message.attempt() - 1 };
     // A message that joins the end of the queue is out of the way after any delay.
     Some(if broker.retries_overtake { returns } else { returns.min(1) })
+}
+
+type Action = Box<dyn FnOnce() + Send>;
+
+/// A receipt's token that reports a delivery which a wrapper drops. It runs an action when the receipt is dropped, unless
+/// it was disarmed.
+pub(crate) struct DropGuard(Mutex<Option<Action>>);
+
+impl DropGuard {
+    pub(crate) fn new(action: impl FnOnce() + Send + 'static) -> Self {
+        Self(Mutex::new(Some(Box::new(action))))
+    }
+
+    /// Returns false if the receipt has no guard.
+    pub(crate) fn disarm(receipt: &Receipt) -> bool {
+        receipt.find_token().map(Self::take_action).is_some()
+    }
+
+    fn take_action(&self) -> Option<Action> {
+        self.0.lock().take()
+    }
+}
+
+impl Drop for DropGuard {
+    fn drop(&mut self) {
+        if let Some(action) = self.take_action() {
+            action();
+        }
+    }
 }

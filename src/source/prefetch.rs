@@ -36,7 +36,7 @@ pub struct Prefetch {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Reader {
     /// True for a stream, whose loop takes the place of the workers.
-    pub(crate) is_loop: bool,
+    pub(crate) is_stream: bool,
     /// True if it keeps each delivery for as long as the program works on it, so that the broker needs no timeout.
     pub(crate) keeps_deliveries: bool,
     /// The longest `timeout` of a consumer and its routes.
@@ -66,7 +66,8 @@ impl Prefetch {
     /// The default of `max_prefetch`.
     pub(crate) const DEFAULT_MAX: usize = 2_000;
 
-    /// Returns the prefetch of a single active consumer that asks for `messages`. AMQP has 16 bits for it, and 0 means no limit.
+    /// Returns the prefetch of a single active consumer that asks for `messages`. AMQP has 16 bits for it, and 0 means no
+    /// limit.
     pub(crate) fn for_single_consumer(messages: usize) -> usize {
         messages.clamp(1, u16::MAX.into())
     }

@@ -1,4 +1,6 @@
-//! The value that an engine shows to its consumer or stream. In the other direction, it gets a [`Prefetch`].
+//! The state that an engine shows to its consumer or stream, and the functions that reach it through source wrappers.
+//!
+//! The engine writes it to a `watch` channel. In the other direction, the engine gets a [`Prefetch`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +11,7 @@ use uuid::Uuid;
 
 use super::last_step::LastSteps;
 use super::{
-    Capabilities, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryInPlace, RetryLimits,
+    Capabilities, Delivery, Destination, KeyFacts, MessageSource, Prefetch, Reader, Receipt, RetryLimits,
 };
 use crate::broker::{Broker, QueueStats};
 use crate::clock::Clock;
@@ -37,7 +39,7 @@ pub struct SourceState {
     /// True if the next process continues the retries that wait in this one.
     pub(crate) stores_retries: bool,
     pub(crate) store_retry: StoreRetry,
-    /// Set by a look at the broker, until the next one or until messages arrive.
+    /// Set by a check of the broker, until the next one or until messages arrive.
     pub(crate) blockage: Option<Blockage>,
     /// Returns the place to which a message has gone that was just dead-lettered.
     pub(crate) dead_letter_destination: Arc<dyn Fn(&Message) -> Destination + Send + Sync>,
@@ -150,4 +152,37 @@ pub(crate) fn describe(source: &dyn MessageSource, add: impl FnOnce(&mut SourceS
 /// Returns the keys of the queue of a source, without a copy of its whole state.
 pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     engine_state(source).map(|state| state.borrow().keys).unwrap_or_default()
+}
+
+/// The next call for a message that has failed or is postponed, and waits in the process so that it keeps its place in its
+/// key.
+///
+/// After a timeout, a lost connection or a requeue, the broker delivers the message as its first attempt again. Without
+/// this value, a message that always fails might never become a dead letter. `engine/retries.rs` passes it on to other
+/// processes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RetryInPlace {
+    pub(crate) attempt: u32,
+    pub(crate) due: Instant,
+}
+
+impl RetryInPlace {
+    /// Returns the retry that the source has stored for an earlier delivery of the message.
+    #[inline]
+    pub(crate) fn stored_in(receipt: &Receipt) -> Option<Self> {
+        receipt.find_token().copied()
+    }
+
+    /// Lets the source [store](StoreRetry) this retry, if it can.
+    pub(crate) fn store(self, source: &dyn MessageSource, receipt: &Receipt) -> bool {
+        let store = engine_state(source).map(|state| Arc::clone(&state.borrow().store_retry));
+        store.is_some_and(|store| store(receipt, self))
+    }
+
+    /// Turns a new delivery of the message into this attempt.
+    pub(crate) fn resume(self, Delivery { message, mut receipt }: Delivery) -> Delivery {
+        let attempt = self.attempt.max(message.attempt());
+        receipt.set_retries(attempt - message.attempt());
+        Delivery { message: message.with_attempt(attempt), receipt }
+    }
 }

@@ -1,4 +1,4 @@
-//! The limits within which the scheduler starts messages.
+//! The limits within which the scheduler starts messages. `builder.rs` derives them from the settings and the source.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ pub(in crate::consumer) struct Rules {
     pub(in crate::consumer) order: Order,
     pub(in crate::consumer) retry_limits: RetryLimits,
     pub(in crate::consumer) reader: Reader,
-    /// True for a loop whose source has an order.
+    /// True for a stream whose source has an order.
     pub(in crate::consumer) is_sequential: bool,
+    /// The number of messages of one key that may run or settle at once.
     pub(in crate::consumer) per_key: usize,
     pub(in crate::consumer) is_partitioned: bool,
     /// False if the broker counts each delivery as an attempt.
@@ -43,7 +44,7 @@ pub(in crate::consumer) struct Rules {
 impl Rules {
     /// Returns the limits for the source, with room for this number of `further` messages.
     pub(in crate::consumer) fn prefetch(&self, further: usize) -> Prefetch {
-        let for_workers = if self.reader.is_loop { 0 } else { self.concurrency * self.batch_size };
+        let for_workers = if self.reader.is_stream { 0 } else { self.concurrency * self.batch_size };
         Prefetch {
             messages: self.max_waiting.saturating_add(for_workers + further),
             bytes: self.max_waiting_bytes,
@@ -57,8 +58,9 @@ impl Rules {
         }
     }
 
-    /// Returns true if retries in place and the messages behind them count toward `max_waiting`. Usually they do not, because
-    /// failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and a fixed one cannot grow.
+    /// Returns true if retries in place and the messages behind them count toward `max_waiting`. Usually they do not,
+    /// because failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and
+    /// a fixed one cannot grow.
     #[inline]
     pub(in crate::consumer) fn counts_retries(&self) -> bool {
         self.max_waiting < Prefetch::DEFAULT_MAX || self.fixed_prefetch.is_some()
@@ -69,8 +71,8 @@ impl Rules {
         self.longest_wait.is_some_and(|limit| wait >= limit)
     }
 
-    /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one redelivery is
-    /// enough for a suspicion.
+    /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one
+    /// redelivery is enough for a suspicion.
     pub(in crate::consumer) fn keeps_order_of_queue(&self) -> bool {
         self.is_sequential || self.has_exact_attempts && self.concurrency == 1
     }
@@ -99,12 +101,14 @@ impl Rules {
             && !self.nears_delivery_limit(in_flight)
     }
 
-    /// Returns true if the broker would soon drop the message. Its retry must then be a copy in the broker, which has a new count.
+    /// Returns true if the broker would soon drop the message. Its retry must then be a copy in the broker, which has a new
+    /// count.
     pub(in crate::consumer) fn nears_delivery_limit(&self, in_flight: &InFlight) -> bool {
         self.retry_limits.safe_deliveries.is_some_and(|safe| in_flight.message.unsettled_deliveries() >= safe)
     }
 
-    /// Returns true if a retry in place returns to the queue with the messages that wait for it, before the broker takes it back.
+    /// Returns true if a retry in place returns to the queue with the messages that wait for it, before the broker takes it
+    /// back.
     pub(in crate::consumer) fn requeues_retries(&self) -> bool {
         self.retry_limits.has_consumer_timeout && self.longest_wait.is_some()
     }
@@ -117,9 +121,12 @@ impl Rules {
     }
 }
 
+/// The use that a consumer makes of keys.
 #[derive(Clone, Copy, PartialEq)]
 pub(in crate::consumer) enum Order {
     None,
+    /// `max_per_key`: the messages of a key start in order, but a retry waits in the broker, and frees its key.
     ByKey,
+    /// `ordered_by`: a failed message retries *in place*. It waits in the process, and keeps its key.
     ByKeyThroughRetries,
 }

@@ -1,4 +1,8 @@
-//! Reserves slots of the shared limits for the calls that wait for one, and finds out when a pause has ended.
+//! The task that reserves permits of the shared rate limits, and finds out when a pause of such a limit has ended.
+//!
+//! A shared limit lives in a store, such as a database, and each call needs one of its time slots. The scheduler does no
+//! I/O, so it only sets `lacks_permits` in the view. This task asks the store without the consumer's lock, and adds the
+//! reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +15,9 @@ use crate::clock::backoff::Backoff;
 use crate::clock::within;
 use crate::error::warnings::limited_warn;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The target of logs about shared limits.
+const LOG: &str = "windlass::consumer::reserver";
 
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));
@@ -48,6 +55,7 @@ async fn hand_back(control: &Control, limits: &[SharedLimit]) {
         let Some(request) = request else { continue };
         if let Err(error) = limit.reserve(request, &*control.clock).await {
             tracing::info!(
+                target: LOG,
                 queue = &*control.queue, error = %Escaped(Chain(&error)),
                 "could not return unused permits to the shared limit, so they count as calls"
             );
@@ -75,7 +83,7 @@ async fn pause_after(control: &Control, error: &Error, failures: u32) {
     let cause = Chain(error).to_string();
     if failures == 1 {
         limited_warn!(
-            control.warnings.shared_limit_errors, control.clock.now(), target: module_path!(), queue = &*control.queue,
+            control.warnings.shared_limit_errors, control.clock.now(), target: LOG, queue = &*control.queue,
             error = %Escaped(&cause),
             "the store that holds the shared rate limit is failing, so no handler call can start until the \
              store recovers; retrying"
