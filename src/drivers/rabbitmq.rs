@@ -49,6 +49,11 @@ pub mod admin;
 pub mod amqp091;
 #[cfg(feature = "amqp10")]
 pub mod amqp10;
+#[cfg(feature = "rabbitmq")]
+mod browse;
+#[cfg(feature = "rabbitmq")]
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+mod wait_queues;
 
 #[cfg(feature = "rabbitmq")]
 const LOG: &str = "windlass::rabbitmq";

@@ -85,7 +85,6 @@ mod parking;
 mod plan;
 mod policies;
 mod queue_type;
-mod reports;
 mod retention;
 
 use std::fmt;

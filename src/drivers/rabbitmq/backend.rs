@@ -8,20 +8,17 @@ use futures::future::BoxFuture;
 use super::client::Client;
 use super::connect::channel::Channel;
 use super::consume::driver::{Access, Keys, RabbitDriver};
-use super::consume::topic::Topic;
+use super::consume::driver::exclusive::Topic;
 use super::delay::Way;
-use super::delay::changes::run_now;
-use super::inspect::browse::scan;
+use super::wait_queues::run_now;
+use super::browse::scan;
 use super::inspect::checks::{declaration_of, inspect};
 use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
 use super::rules::declaration::Declaration;
 use super::rules::refuse_reserved_name;
 use crate::broker::backend::refusals::unsupported;
-use crate::broker::backend::{
-    Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools,
-    View, Visitor,
-};
+use crate::broker::backend::{Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools, View, Visitor};
 use crate::broker::topology::delayed::asks_for_delay;
 use crate::broker::topology::routing::follow;
 use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscriber_stem};
@@ -34,6 +31,10 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
+
+
+
+
 
 /// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
 const LONGEST_NAME: usize = 251;

@@ -16,10 +16,10 @@ use super::connect::connection::Connection;
 use super::connect::errors::{classify, explain_look_up, lacks_permission};
 use super::declare::declarer::Declarer;
 use super::delay::WayBuilder;
-use super::inspect::probes::Probes;
+use super::connect::probes::Probes;
 use super::inspect::profile::Profile;
 use super::publish::publisher::{Publisher, Target};
-use super::publish::sorting::Inspected;
+use super::inspect::priorities::Inspected;
 use super::restore::Restorer;
 use super::rules::declaration::Declaration;
 use super::rules::priority_guard::PriorityGuard;
@@ -28,6 +28,8 @@ use super::rules::{Counter, Depth, count_reliably};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
+
+
 
 /// The time limit for one command, including the time to connect.
 pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(30);

@@ -8,3 +8,5 @@ pub(super) mod frame_repair;
 pub(super) mod login;
 mod peer;
 mod renewal;
+pub(super) mod probes;
+pub(super) mod difference;

@@ -1,8 +1,5 @@
 //! Creates and deletes exchanges, queues and bindings over AMQP 0-9-1.
 
-mod creation;
+mod topology;
 pub(super) mod declarer;
-mod deletion;
-pub(super) mod difference;
 mod object;
-mod variants;

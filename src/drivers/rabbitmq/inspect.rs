@@ -1,7 +1,6 @@
 //! Finds out over AMQP 0-9-1 what type a queue has, whether it works, and which messages it holds.
 
-pub(super) mod browse;
 pub(super) mod checks;
 mod keyed;
-pub(super) mod probes;
 pub(super) mod profile;
+pub(super) mod priorities;

@@ -1,10 +1,8 @@
 //! Publishes over AMQP 0-9-1, and matches confirms, returned messages and replies to their publishes.
 
 pub(super) mod lanes;
-mod outgoing;
-mod outlets;
+mod channel_table;
 mod pool;
 pub(super) mod publisher;
 mod replies;
 mod returns;
-pub(super) mod sorting;

@@ -7,46 +7,39 @@
 //! are connected to their own. A [task](Restorer::run) restores the rest, and tries again what the broker has refused.
 
 mod backlog;
-mod batch;
-mod graph;
 #[cfg(feature = "amqp10")]
 mod links;
 pub(super) mod lock;
-mod notice;
 mod object;
 mod own_calls;
 mod protocol;
 mod record;
-mod repeating;
-mod scope;
-mod state;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "rabbitmq")]
 mod topologies;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 
-use self::backlog::Failure;
-use self::batch::Batch;
-use self::graph::Node;
-use self::notice::Log;
-use self::repeating::missing_among;
-use self::scope::Scope;
-use self::state::State;
-use crate::broker::topology::{BindingSpec, Destination};
+use self::backlog::{Failure, Backlog};
+use self::object::{Node, Scope, Object};
+use self::protocol::{Log, Notice, Declared, Via, Requests};
+use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::taken;
 use crate::drivers::shared::connecting::dialer::Dialer;
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, Error};
+use self::record::Record;
 
-pub(crate) use self::notice::{Notice, log_notices};
+
+
+pub(crate) use self::protocol::{Notice, log_notices};
 pub(crate) use self::object::Object;
 pub(crate) use self::protocol::{Declared, Protocol, Requests, Via};
 pub(crate) use self::record::Record;
@@ -347,3 +340,377 @@ impl Drop for Registration {
         }
     }
 }
+
+// JOINED: Plans the work that follows a lost connection, and reports its results.
+
+#[derive(Default)]
+struct State {
+    record: Record,
+    backlog: Backlog,
+    /// The scopes of the callers who wait for the backlog. A caller who leaves drops its scope.
+    awaited: Vec<Weak<Scope>>,
+    /// The number of open sources for each queue that has any.
+    sources: HashMap<String, usize>,
+    /// The queues of `create_queue` and `bind` that nobody has looked for since a connection was lost.
+    unverified: BTreeSet<String>,
+    /// The number of lost connections that the backlog accounts for.
+    losses: u64,
+}
+
+impl State {
+    fn note_losses(&mut self, losses: u64) {
+        if losses == self.losses {
+            return;
+        }
+        self.losses = losses;
+        self.backlog.add(self.record.for_reconnect());
+        for queue in Vec::from_iter(self.sources.keys().cloned()) {
+            self.doubt(&queue);
+        }
+    }
+
+    /// Notes that the broker may have lost the queue of an open source.
+    fn doubt(&mut self, queue: &str) {
+        if self.sources.contains_key(queue) && !self.record.calls.for_queue(queue).is_empty() {
+            self.unverified.insert(queue.to_owned());
+        }
+    }
+
+    fn restore(&mut self, destination: Destination) {
+        self.backlog.add(self.record.for_destinations(vec![destination]));
+    }
+
+    fn is_idle(&self) -> bool {
+        self.backlog.due().is_empty() && self.backlog.failed().is_empty() && self.unverified.is_empty()
+    }
+
+    fn forget_queue(&mut self, queue: &str) {
+        self.backlog.remove(|object| object.queue() == Some(queue));
+        self.stop_using(|record| record.forget_queue(queue));
+    }
+
+    fn forget_binding(&mut self, binding: &BindingSpec) {
+        self.backlog.remove(|object| matches!(object, Object::Binding(other) if other == binding));
+        self.stop_using(|record| record.forget_binding(binding));
+    }
+
+    fn note_last_source_closed(&mut self, queue: &str) {
+        self.sources.remove(queue);
+        self.unverified.remove(queue);
+        self.stop_using(|record| record.abandon(queue));
+    }
+
+    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller needs it.
+    fn stop_using(&mut self, change: impl FnOnce(&mut Record)) {
+        let has_backlog = self.backlog.objects().next().is_some();
+        let before =
+            has_backlog.then(|| Vec::from_iter(self.record.abandoned().into_iter().map(Destination::from)));
+        change(&mut self.record);
+        if let Some(before) = before {
+            let abandoned = &self.record.abandoned() - &before.iter().map(Node::from).collect();
+            self.backlog.remove(|object| abandoned.contains(&object.node()));
+        }
+        self.record.forget_oldest();
+    }
+
+    /// Returns the error of an exchange or a binding through which messages should reach this queue.
+    fn broken_route_to(&self, queue: &str) -> Option<&Error> {
+        let failed = self.backlog.failed().iter().filter(|failure| is_reported(&failure.error));
+        let mut routes = failed.filter(|failure| !matches!(failure.object, Object::Queue(_))).peekable();
+        routes.peek()?;
+        let upstream = self.record.upstream_of(queue);
+        routes.find(|failure| upstream.contains(&failure.object.node())).map(|failure| &failure.error)
+    }
+
+    fn connection_for(&self, object: &Object) -> Via {
+        let is_exclusive = match object {
+            Object::Queue(queue) => queue.exclusive,
+            _ => object.queue().is_some_and(|queue| self.record.is_exclusive(queue)),
+        };
+        if is_exclusive { Via::Consuming } else { Via::Separate }
+    }
+
+    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program by now.
+    fn fail_if_blocked(&mut self, object: &Object, log: Log) -> bool {
+        let queue = object.queue().filter(|queue| object.is_binding() && self.record.is_exclusive(queue));
+        let Some(error) = queue.and_then(|queue| self.backlog.error_of(Node::Queue(queue))) else {
+            return false;
+        };
+        self.finish(object, Declared::Failed(error), log);
+        true
+    }
+
+    /// Notes the result of a repeated declaration. Logs each new cause of a failure, and the end of a failure.
+    fn finish(&mut self, object: &Object, declared: Declared, log: Log) {
+        let has_other_type = matches!(declared, Declared::OtherType(_));
+        let error = match declared {
+            Declared::Done => return self.succeed(object, log),
+            Declared::OtherType(_) if self.record.accepts_other_type(object) => {
+                return self.succeed(object, log);
+            }
+            Declared::Conflict(_) if self.record.accepts_other_settings(object) => {
+                return self.succeed(object, log);
+            }
+            Declared::OtherType(error) | Declared::Conflict(error) | Declared::Failed(error) => error,
+        };
+        let is_new = self.backlog.failed().iter().all(|known| known.error.message() != error.message());
+        if is_new && is_reported(&error) {
+            log(Notice::Failed(&error));
+        }
+        self.backlog.finish(object, Some(Failure { object: object.clone(), error, has_other_type }));
+    }
+
+    fn succeed(&mut self, object: &Object, log: Log) {
+        let Some(earlier) = self.backlog.finish(object, None).filter(is_reported) else { return };
+        log(Notice::Restored(object));
+        // A conflict ends when someone deletes the other exchange or queue, and so all that was bound to it meanwhile.
+        if !object.is_binding() && earlier.kind() == ErrorKind::Refused {
+            self.backlog.add_failed(self.record.bindings_at(object.node()), &earlier);
+        }
+    }
+
+    /// Notes the result of a declaration during which a further connection was lost.
+    ///
+    /// The object stays due, because the loss may have undone a success, or caused a failure. A second failure counts, since
+    /// the declaration itself may be what ends the connection.
+    fn finish_outdated(&mut self, object: &Object, declared: Declared, log: Log) {
+        if matches!(declared, Declared::Done) {
+            return;
+        }
+        let is_first_failure = !self.backlog.has_failed(object);
+        self.finish(object, declared, log);
+        if is_first_failure {
+            self.backlog.add(vec![object.clone()]);
+        }
+    }
+}
+
+/// The broker keeps the exclusive queues of a lost connection for a while. Their sources report that themselves.
+fn is_reported(error: &Error) -> bool {
+    error.kind() != ErrorKind::AlreadyClaimed
+}
+
+
+
+
+// JOINED: Chooses the declarations that share the next round trip.
+
+/// The most objects in a batch. A caller who arrives during a batch has to wait for its end.
+const BATCH_SIZE: usize = 128;
+
+/// Objects of one [stage](Object::stage) for one connection, in their order.
+struct Batch {
+    via: Via,
+    objects: Vec<Object>,
+}
+
+impl State {
+    /// Returns the next objects of the caller with the smallest scope, so that a large topology cannot hold up a small one.
+    /// The next objects of further callers join them as long as they fit entirely.
+    fn next_batch(&self) -> Option<Batch> {
+        let mut scopes = Vec::from_iter(self.awaited.iter().filter_map(Weak::upgrade));
+        scopes.sort_by_key(|scope| scope.size());
+        let due = self.backlog.due();
+        // After a loss of data, callers also wait for objects outside of their scopes.
+        let first = scopes.iter().find_map(|scope| due.iter().find(|object| scope.contains(object)));
+        let first = first.or(due.front())?;
+        let (stage, via) = (first.stage(), self.connection_for(first));
+
+        let mut chosen = BTreeSet::new();
+        for scope in scopes.iter().map(|scope| &**scope).chain([&Scope::All]) {
+            let own = due.iter().enumerate().filter(|(_, object)| scope.contains(object));
+            // A scope that is at an earlier stage has to finish that first.
+            let ready = own.take_while(|(_, object)| object.stage() == stage);
+            let fitting = ready.filter(|(_, object)| self.connection_for(object) == via);
+            let places = fitting.map(|(place, _)| place).filter(|place| !chosen.contains(place));
+            let places = Vec::from_iter(places.take(BATCH_SIZE));
+            if chosen.len() + places.len() > BATCH_SIZE {
+                break;
+            }
+            chosen.extend(places);
+        }
+        Some(Batch { via, objects: chosen.into_iter().map(|place| due[place].clone()).collect() })
+    }
+}
+
+
+
+
+// JOINED: Declares a batch again, and first looks up what the broker has lost.
+
+impl Restorer {
+    /// Declares the first objects of a batch, and notes their results. Fails only if the broker is not reached.
+    async fn repeat(&self, requests: &mut dyn Requests, batch: Batch) -> Result<()> {
+        let Batch { via, mut objects } = batch;
+        let _guard = self.in_flight.read().await;
+        let losses = {
+            let mut state = self.state();
+            objects
+                .retain(|object| state.backlog.contains(object) && !state.fail_if_blocked(object, self.log));
+            state.losses
+        };
+        if objects.is_empty() {
+            return Ok(());
+        }
+        self.prepare_exchanges(requests, &mut objects).await;
+        let lost = self.find_lost_queues(requests, via, &mut objects).await;
+        let is_lost = |object: &Object| matches!(object, Object::Queue(queue) if lost.contains(&queue.name));
+        let mut answers = match objects.iter().position(is_lost) {
+            Some(0) => requests.create(via, &objects[0]).await?,
+            first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
+        };
+        self.verify_exchanges(requests, &objects, &mut answers).await?;
+        self.try_variants(requests, via, &objects, &mut answers).await?;
+
+        let mut state = self.state();
+        for (object, declared) in objects.iter().zip(answers) {
+            if let (Object::Queue(queue), Declared::Done) = (object, &declared)
+                && lost.contains(&queue.name)
+            {
+                (self.log)(Notice::Recreated(&queue.name));
+            }
+            if !state.backlog.contains(object) {
+                continue;
+            }
+            if state.losses == losses {
+                state.finish(object, declared, self.log);
+            } else {
+                state.finish_outdated(object, declared, self.log);
+            }
+        }
+        Ok(())
+    }
+
+    /// Withdraws the success of an exchange that was refused before, if it is still missing.
+    ///
+    /// A conflict ends with a deletion, during which RabbitMQ confirms a declaration but ignores it. See `declare` in
+    /// <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_exchange.erl>.
+    async fn verify_exchanges(
+        &self,
+        requests: &mut dyn Requests,
+        objects: &[Object],
+        answers: &mut [Declared],
+    ) -> Result<()> {
+        for (object, answer) in objects.iter().zip(answers) {
+            let (Object::Exchange(exchange), Declared::Done) = (object, &answer) else { continue };
+            let earlier = self.state().backlog.error_of(object.node());
+            if let Some(error) = earlier
+                && requests.lacks_exchange(Via::Separate, &exchange.name).await?
+            {
+                *answer = Declared::Failed(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the conflict of a queue that another replica has created again with more or fewer defaults.
+    async fn try_variants(
+        &self,
+        requests: &mut dyn Requests,
+        via: Via,
+        objects: &[Object],
+        answers: &mut [Declared],
+    ) -> Result<()> {
+        for (object, answer) in objects.iter().zip(answers) {
+            let (Object::Queue(queue), Declared::Conflict(_)) = (object, &answer) else { continue };
+            for variant in queue.variants().into_iter().filter(|variant| variant != queue) {
+                if let [Declared::Done] = requests.create(via, &Object::Queue(variant.clone())).await?[..] {
+                    self.with_record(|record| record.replace_queue(queue, variant));
+                    *answer = Declared::Done;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the missing queues that the broker should have kept. Ends the batch before a queue without an answer.
+    async fn find_lost_queues(
+        &self,
+        requests: &mut dyn Requests,
+        via: Via,
+        objects: &mut Vec<Object>,
+    ) -> Vec<String> {
+        let (places, names): (Vec<usize>, Vec<String>) = self.with_record(|record| {
+            let lasting = objects.iter().enumerate().filter_map(|(place, object)| match object {
+                Object::Queue(queue) if !record.can_vanish(&queue.name) => Some((place, queue.name.clone())),
+                _ => None,
+            });
+            lasting.unzip()
+        });
+        if names.is_empty() {
+            return names;
+        }
+        // The declaration reports any error.
+        let answers = requests.lacks_queues(via, &names).await.unwrap_or_else(|_| vec![false]);
+        if let Some(&unanswered) = places.get(answers.len()) {
+            objects.truncate(unanswered);
+        }
+        if answers.contains(&true) {
+            self.state().backlog.note_data_loss();
+        }
+        names.into_iter().zip(answers).filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
+    }
+
+    /// Ends the batch with the first exchange that `bind` has used, and plans those calls.
+    async fn prepare_exchanges(&self, requests: &mut dyn Requests, objects: &mut Vec<Object>) {
+        let first = {
+            let state = self.state();
+            // After a refusal, the bindings from the first attempt are still in the backlog.
+            objects.iter().position(|object| {
+                matches!(object, Object::Exchange(exchange) if !state.record.binds_from(&exchange.name).is_empty())
+                    && !state.backlog.has_failed(object)
+            })
+        };
+        let Some(place) = first else { return };
+        objects.truncate(place + 1);
+        if let Some(Object::Exchange(exchange)) = objects.last() {
+            self.plan_lost_binds(requests, exchange).await;
+        }
+    }
+
+    /// Makes the calls of `bind` due if their exchange has lost its bindings. It would confirm messages without them.
+    async fn plan_lost_binds(&self, requests: &mut dyn Requests, exchange: &ExchangeSpec) {
+        // A restart can delete a transient exchange, and another program may have declared it since. After an error, the
+        // declaration reports it.
+        if exchange.durable
+            && !matches!(requests.lacks_exchange(Via::Separate, &exchange.name).await, Ok(true))
+        {
+            return;
+        }
+        let bindings = self.with_record(|record| record.binds_from(&exchange.name));
+        let queues =
+            BTreeSet::from_iter(bindings.iter().map(|binding| binding.destination.name().to_owned()));
+        let missing = missing_among(requests, &Vec::from_iter(queues)).await;
+
+        let mut state = self.state();
+        let mut due = Vec::new();
+        // `unbind` may have removed some in the meantime.
+        for binding in state.record.binds_from(&exchange.name) {
+            let queue = binding.destination.name();
+            if !missing.contains(queue) {
+                due.push(Object::Binding(binding));
+            } else if state.unverified.remove(queue) {
+                // A queue is restored only once, because it makes its other exchanges due again.
+                state.restore(binding.destination);
+            }
+        }
+        state.backlog.add(due);
+    }
+}
+
+/// Returns the queues that are known to be missing. The source or the binding of a queue reports any error about it.
+async fn missing_among(requests: &mut dyn Requests, mut queues: &[String]) -> BTreeSet<String> {
+    let mut missing = BTreeSet::new();
+    while !queues.is_empty() {
+        let batch = &queues[..queues.len().min(BATCH_SIZE)];
+        let answers = requests.lacks_queues(Via::Separate, batch).await.unwrap_or_else(|_| vec![false]);
+        queues = &queues[answers.len()..];
+        let answered = batch.iter().zip(answers);
+        missing.extend(answered.filter(|(_, is_missing)| *is_missing).map(|(queue, _)| queue.clone()));
+    }
+    missing
+}
+
+
+

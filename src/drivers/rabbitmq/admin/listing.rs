@@ -1,17 +1,21 @@
 //! Lists the queues of a virtual host, with the numbers that AMQP does not reveal.
 
-use std::time::UNIX_EPOCH;
+use std::time::{UNIX_EPOCH, Duration};
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
 use super::api::Api;
 use super::parking::VirtualHost;
-use super::policies::Policies;
-use super::reports::read;
+use super::policies::{Policies, is_own};
 use super::{Admin, Deployment};
-use crate::broker::ListedQueue;
-use crate::broker::backend::Step;
+use crate::broker::{ListedQueue, QueueStats};
+use crate::broker::backend::{Step, Hazards, Purpose, Report, ReportedFlow, Retries, Totals, WaitQueue};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::codec::queue::{FAILING_MARKER, RETRY_MARKER, dead_letter_queue, is_marker};
+
+
 
 const OPERATION: &str = "list queues";
 
@@ -39,7 +43,7 @@ impl Admin {
         let regular = or_empty(all(&api, "policies", vhost).await, "the policies");
         let operator = or_empty(all(&api, "operator-policies", vhost).await, "the operator policies");
         let now = self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mut listed = read(&found, &history, &Policies::new(&regular, &operator), now);
+        let mut listed = read_reports(&found, &history, &Policies::new(&regular, &operator), now);
         add_parking_queues(&api, vhost, &found, &mut listed).await;
         Ok(listed)
     }
@@ -102,4 +106,229 @@ fn or_empty<T: Default>(result: Result<T>, fact: &'static str) -> T {
         tracing::debug!(target: "windlass::overview", fact, error = %Escaped(Chain(&error)), "a fact is unknown");
         T::default()
     })
+}
+
+// JOINED: Reads the descriptions of queues from the management API. Does no I/O.
+
+/// The counters of deliveries that have ended. A redelivery follows a requeue.
+const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
+
+/// The number of steps in a minute.
+const MINUTE: usize = (60 / Step::LENGTH.as_secs()) as usize;
+
+/// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
+///
+/// A wait queue whose queue is gone is listed by itself, so that its messages stay visible.
+pub(super) fn read_reports(
+    found: &[Value],
+    history: &[Value],
+    policies: &Policies<'_>,
+    now: Duration,
+) -> Vec<ListedQueue> {
+    let history = history.iter().filter_map(|queue| Some((queue["name"].as_str()?, queue))).collect();
+    let all = Vec::from_iter(found.iter().filter_map(|json| Described::new(json, &history)));
+    let names: HashSet<_> = all.iter().map(|queue| queue.name).collect();
+    let mut queues = Vec::new();
+    let mut waits = HashMap::<_, Vec<_>>::new();
+    for queue in all.into_iter().filter(|queue| !queue.is_marker()) {
+        match queue.waits_for().filter(|target| names.contains(target)) {
+            Some(target) => waits.entry(target).or_default().push(queue),
+            None => queues.push(queue),
+        }
+    }
+    let listed = queues.into_iter().map(|queue| {
+        let mut waits = waits.remove(queue.name).unwrap_or_default();
+        waits.sort_by_key(|wait| Reverse(wait.json["arguments"]["x-message-ttl"].as_u64()));
+        let is_failing = names.contains(&*format!("{}{FAILING_MARKER}", queue.name));
+        let has_dead_letter_queue = names.contains(&*dead_letter_queue(queue.name));
+        let described = Vec::from_iter(waits.iter().map(|wait| wait.json));
+        let hazards = policies.hazards(queue.json, &described, has_dead_letter_queue);
+        let report = queue.report(&waits, is_failing, hazards, now);
+        ListedQueue { report: Some(Box::new(report)), ..ListedQueue::new(queue.name) }
+    });
+    listed.collect()
+}
+
+struct Described<'a> {
+    name: &'a str,
+    json: &'a Value,
+    /// The same queue, with samples in place of its numbers. `Null` if those are unknown.
+    history: &'a Value,
+}
+
+impl<'a> Described<'a> {
+    fn new(json: &'a Value, history: &HashMap<&str, &'a Value>) -> Option<Self> {
+        let name = json["name"].as_str()?;
+        Some(Self { name, json, history: history.get(name).copied().unwrap_or(&Value::Null) })
+    }
+
+    fn number(&self, name: &str) -> Option<u64> {
+        self.json[name].as_u64()
+    }
+
+    /// A counter is missing until its first event.
+    fn counter(&self, name: &str) -> u64 {
+        self.json["message_stats"][name].as_u64().unwrap_or(0)
+    }
+
+    /// Returns the number of steps in the history.
+    fn depth(&self) -> usize {
+        self.history["messages_details"]["samples"].as_array().map_or(0, Vec::len)
+    }
+
+    /// Returns the growth of a counter in a step. Samples are newest first, and the present value comes before them.
+    ///
+    /// A counter can have one sample fewer than the others. To take that for 0 would put its whole value into the last step.
+    fn growth(&self, name: &str, step: usize) -> u64 {
+        let samples = &self.history["message_stats"][format!("{name}_details")]["samples"];
+        let sample = |index: usize| samples[index]["sample"].as_u64();
+        let end = step.checked_sub(1).map_or(Some(self.counter(name)), sample);
+        end.zip(sample(step)).map_or(0, |(end, start)| end.saturating_sub(start))
+    }
+
+    fn steps(&self, waits: &[Self]) -> Vec<Step> {
+        let step = |step| Step {
+            acked: SETTLEMENTS[..3].iter().map(|name| self.growth(name, step)).sum(),
+            delivered: self.growth("deliver_get", step),
+            published: self.growth("publish", step),
+            delayed: waits.iter().map(|wait| wait.growth("publish", step)).sum(),
+            backlog: self.history["messages_details"]["samples"][step]["sample"].as_u64().unwrap_or(0),
+        };
+        (0..self.depth()).map(step).collect()
+    }
+
+    /// Prefers the history, because the broker's own rate covers only the last 5 s.
+    fn per_minute(&self, name: &str) -> u64 {
+        if self.depth() >= MINUTE {
+            return (0..MINUTE).map(|step| self.growth(name, step)).sum();
+        }
+        let rate = self.json["message_stats"][format!("{name}_details")]["rate"].as_f64();
+        (rate.unwrap_or(0.0) * 60.0).round() as u64
+    }
+
+    /// Returns true if an argument or a policy has this setting.
+    fn has(&self, setting: &str) -> bool {
+        !self.json["arguments"][format!("x-{setting}")].is_null()
+            || !self.json["effective_policy_definition"][setting].is_null()
+    }
+
+    /// Returns true for a queue with which consumers signal something, and which has no message of a program.
+    fn is_marker(&self) -> bool {
+        is_marker(self.name)
+            && self.has("expires")
+            && (self.number("messages_ready").unwrap_or(0) == 0 || self.name.ends_with(RETRY_MARKER))
+    }
+
+    /// Returns the destination of a wait queue. A repair deletes its messages, so the name alone is not enough.
+    fn waits_for(&self) -> Option<&'a str> {
+        let (start, delay) = self.name.rsplit_once(".wait.")?;
+        let arguments = &self.json["arguments"];
+        if arguments["x-dead-letter-exchange"] == self.name && arguments["x-message-ttl"].is_u64() {
+            return Some(start);
+        }
+        // Temporary wait queues, and those of stored formats 1 to 6, return a message through the default exchange.
+        let is_temporary = delay.starts_with("v2-") && arguments["x-expires"].is_u64();
+        let is_old = delay.parse::<u64>().is_ok_and(|millis| arguments["x-message-ttl"] == millis);
+        let is_ours = (is_temporary || is_old) && arguments["x-dead-letter-exchange"] == "";
+        arguments["x-dead-letter-routing-key"].as_str().filter(|target| is_ours && start.starts_with(target))
+    }
+
+    fn report(&self, waits: &[Self], is_failing: bool, hazards: Hazards, now: Duration) -> Report {
+        let stats = self.number("messages_ready").map(|ready| QueueStats {
+            ready,
+            delayed: self.number("messages_delayed"),
+            in_flight: self.number("messages_unacknowledged"),
+        });
+        let wait_queues = waits.iter().map(|wait| WaitQueue {
+            name: wait.name.to_owned(),
+            // The second number has those that are due, and that their queue has not accepted yet.
+            messages: wait.number("messages_ready").unwrap_or(0) + wait.number("messages_dlx").unwrap_or(0),
+        });
+        // Publishers set this time, and some use milliseconds.
+        let published = self.number("head_message_timestamp").map(Duration::from_secs);
+        Report {
+            stats,
+            oldest: published.and_then(|published| now.checked_sub(published)),
+            has_consumers: self.number("consumers").map(|count| count > 0),
+            totals: self.totals(waits, is_failing),
+            steps: self.steps(waits),
+            is_marked_failing: is_failing,
+            purpose: self.purpose(),
+            wait_queues: wait_queues.collect(),
+            has_dead_letter_exchange: self.has("dead-letter-exchange"),
+            behind_exchange: None,
+            is_own: is_own(self.json),
+            hazards,
+        }
+    }
+
+    fn has_consumers(&self) -> bool {
+        self.number("consumers") > Some(0)
+    }
+
+    fn purpose(&self) -> Purpose {
+        if self.json["type"] == "stream" {
+            Purpose::Log
+        } else if self.has_consumers() || self.counter("ack") + self.counter("deliver_no_ack") > 0 {
+            Purpose::Work
+        } else if self.has("message-ttl") {
+            Purpose::Timer
+        } else {
+            Purpose::Unread
+        }
+    }
+
+    fn totals(&self, waits: &[Self], is_failing: bool) -> Option<Totals> {
+        // The counters leave out other protocols than AMQP 0-9-1, and `rates_mode = none` turns them off.
+        let sees_consumers = !self.has_consumers() || self.counter("deliver_get") > 0;
+        if !sees_consumers || !self.json["message_stats"].is_object() || self.purpose() == Purpose::Log {
+            return None;
+        }
+        let delayed: u64 = waits.iter().map(|wait| wait.counter("publish")).sum();
+        let retried = delayed + self.counter("redeliver");
+        let mut incoming = self.per_minute("publish");
+        let mut outgoing: u64 = SETTLEMENTS[..3].iter().map(|name| self.per_minute(name)).sum();
+        let delays: u64 = waits.iter().map(|wait| wait.per_minute("publish")).sum();
+        let retries = if is_failing || waits.is_empty() {
+            outgoing = outgoing.saturating_sub(delays);
+            Retries::Counted(retried)
+        } else {
+            incoming += delays;
+            Retries::OrDelays(retried)
+        };
+        let settled: u64 = SETTLEMENTS.iter().map(|name| self.counter(name)).sum();
+        let reported = ReportedFlow {
+            in_per_minute: incoming,
+            out_per_minute: outgoing,
+            retries_per_minute: if is_failing { delays } else { 0 },
+            published: self.counter("publish"),
+        };
+        // No counter has the rejections, but each one makes room for a delivery.
+        let position = settled + self.counter("deliver_get");
+        Some(Totals { reported: Some(reported), position: Some(position), ..Totals::new(settled, retries) })
+    }
+}
+
+
+
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_counter_that_lacks_its_oldest_sample_has_not_grown_there() {
+        let samples = |count| json!({ "samples": vec![json!({ "sample": 1_000 }); count] });
+        let queues = [json!({ "name": "orders", "message_stats": { "ack": 1_200 } })];
+        let history = [json!({
+            "name": "orders",
+            "messages_details": samples(4),
+            "message_stats": { "ack_details": samples(3) },
+        })];
+        let listed = read_reports(&queues, &history, &Policies::new(&[], &[]), Duration::ZERO);
+        let steps = &listed[0].report.as_ref().unwrap().steps;
+        assert_eq!(Vec::from_iter(steps.iter().map(|step| step.acked)), [200, 0, 0, 0]);
+    }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio::sync::watch;
 
 use super::binder::Binder;
 use super::browse;
@@ -12,18 +13,13 @@ use super::connection::{LOG, Server};
 use super::declarer::Declarer;
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
-use super::exclusive::{self, Claims, Exclusive};
-use super::in_order::InOrder;
+use super::exclusive::{self, Claims, Exclusive, TopicExchange};
 use super::management::{Exchange, Management};
 use super::publisher::Publisher;
-use super::sorting::Arguments;
 use super::subscription::{Subscription, Usage};
-use super::topic::TopicExchange;
 use super::wait_queues::{self, Home};
 use crate::broker::QueueStats;
-use crate::broker::backend::{
-    Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor,
-};
+use crate::broker::backend::{Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor};
 use crate::broker::topology::BindingSpec;
 use crate::broker::topology::standard::standard_queue;
 use crate::clock::SystemClock;
@@ -31,10 +27,8 @@ use crate::codec::queue::dead_letter_queue;
 use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
 use crate::drivers::rabbitmq::restore::lock::Locking;
 use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
-use crate::drivers::rabbitmq::rules::declaration::{
-    DeadLetterTarget, Declaration, purpose_of, stream_refused,
-};
-use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard};
+use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, purpose_of, stream_refused};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard, Sorting};
 use crate::drivers::rabbitmq::rules::refuse_reserved_name;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
 use crate::drivers::shared::facts::BrokerKind;
@@ -42,8 +36,12 @@ use crate::drivers::shared::open_source;
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::source::{MessageSource, SourceOptions};
+use crate::message::{Message, Headers};
+use crate::source::{MessageSource, SourceOptions, Delivery, Nack, Prefetch, Receipt, SourceState};
+use crate::drivers::rabbitmq::facts::keyed;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+
+
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
@@ -372,3 +370,98 @@ impl Tools for Amqp10Backend {
         })
     }
 }
+
+// JOINED: Keeps the order of a queue with a single active consumer.
+
+/// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
+/// would return, and later ones would overtake them.
+pub(super) struct InOrder<S>(S);
+
+impl<S: MessageSource> InOrder<S> {
+    pub(super) fn new(source: S) -> Self {
+        source.set_prefetch(Prefetch::default().with_ordered(true));
+        Self(source)
+    }
+}
+
+impl<S: MessageSource> MessageSource for InOrder<S> {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        Some(&self.0)
+    }
+
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.0.set_prefetch(limits.with_ordered(true))
+    }
+
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        self.0.receive()
+    }
+
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        self.0.receive_batch(max)
+    }
+
+    fn watched_state(&self) -> Option<&watch::Sender<SourceState>> {
+        self.0.watched_state()
+    }
+
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.0.ack(receipt)
+    }
+
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        self.0.ack_batch(receipts)
+    }
+
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.0.nack(receipt, nack)
+    }
+
+    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        self.0.release_with(receipts)
+    }
+}
+
+
+
+
+// JOINED: Finds out how a queue treats priorities, for the guard of the publisher.
+
+/// The arguments of a queue. `None` if the user has no permission for it.
+pub(super) struct Arguments(Option<Headers>);
+
+impl Arguments {
+    pub(super) async fn find(server: &Server, queue: &str, is_first_look: bool) -> Result<Self> {
+        match Management::new(server, "publish").describe(queue).await {
+            Err(error) if is_forbidden(&error) => {
+                if is_first_look {
+                    tracing::info!(
+                        target: LOG, queue,
+                        "cannot check whether the queue honours priorities, because its arguments are hidden from \
+                         this user; publishing them unchecked"
+                    );
+                }
+                Ok(Self(None))
+            }
+            found => Ok(Self(Some(found?.declaration.arguments))),
+        }
+    }
+}
+
+impl Sorting for Arguments {
+    fn levels(&self) -> Option<Levels> {
+        // This driver connects to no release before 4.3.
+        self.0.as_ref().map(|arguments| Levels::of(arguments, None))
+    }
+
+    fn is_keyed(&self) -> bool {
+        self.0.as_ref().is_some_and(|arguments| keyed::obstacle(arguments).is_none())
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
+
+

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use super::driver::Amqp10Driver;
+use super::driver::{Amqp10Driver, is_spent};
 use super::management::{Access, Management};
 use super::names;
-use super::spent::is_spent;
 use crate::broker::backend::{View, Visitor};
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
@@ -13,6 +12,7 @@ use crate::drivers::rabbitmq::rules::{Depth, Extent};
 use crate::engine::{Credit, Driver, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
+
 
 /// A scan ends if no message arrives for this time, because another consumer took the rest.
 const BROWSE_LIMIT: Duration = Duration::from_secs(1);

@@ -1,12 +1,14 @@
 //! Fetches and settles the messages of one queue.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released, Modified};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
+use fe2o3_amqp::types::definitions::Fields;
+use fe2o3_amqp::types::primitives::{Symbol, Value};
 
 use super::checks::check_target;
 use super::connection::{LOG, from_queue};
@@ -15,31 +17,30 @@ use super::exclusive::{self, Exclusive};
 use super::link::{Link, Token};
 use super::management::Management;
 use super::publisher::Publisher;
-use super::receiver::Receiver;
-use super::subscription::{Subscription, Usage};
+use super::subscription::{Receiver, Subscription, Usage, Slot};
 use super::wait_queues::Home;
-use super::{names, outcome, release, retention, retry_marker, spent};
+use super::{names, retry_marker};
 use crate::broker::backend::View;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::subscriber_stem;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, SystemClock, LONGEST_WAIT, within};
 use crate::codec::queue::missing;
 use crate::drivers::rabbitmq::delay::{Group, Way, WayBuilder};
 use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
-use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
-use crate::drivers::rabbitmq::rules::{self, counted_for, unanswered};
+use crate::drivers::rabbitmq::rules::late_returns::{out_of_order, DELIVERY_TIME};
+use crate::drivers::rabbitmq::rules::{self, counted_for, unanswered, ANNOTATION, ATTEMPT, UNSETTLED, owner_header, REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued, has_exceeded_limit};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::publishing::gate::OnOutage;
-use crate::engine::{
-    Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts,
-};
+use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::message::Message;
-use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
+use crate::message::{Message, HeaderValue};
+use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits, DeadLetter, Prefetch};
+
+
 
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
@@ -117,7 +118,7 @@ impl Amqp10Driver {
     }
 
     async fn replace_spent(&self, receiver: &Receiver) -> Result<()> {
-        spent::replace(&self.subscription.queue, &receiver.slot, &self.publisher).await
+        replace(&self.subscription.queue, &receiver.slot, &self.publisher).await
     }
 
     /// Closes the link, and deletes an exclusive queue.
@@ -167,7 +168,7 @@ impl Settling<'_> {
                     self.check_delays()?;
                     let Subscription { queue, checks, .. } = &*self.driver.subscription;
                     checks.warn_if_retry_expires(queue, message);
-                    outcome::retry(token, queue, message, *delay).into()
+                    retry_outcome(token, queue, message, *delay).into()
                 }
             },
             // This future is large.
@@ -252,7 +253,7 @@ impl Settling<'_> {
     /// Returns the outcome for a dead letter. Publishes a copy first, unless the broker moves it.
     async fn dead_letter(&self, token: &Token, message: &Message) -> Result<DeliveryState> {
         if self.is_moved.get_or_init(|| self.prepare_moves()).await.clone()? {
-            return Ok(outcome::dead_letter(token, message).into());
+            return Ok(dead_letter_outcome(token, message).into());
         }
         if token.returned.is_none() {
             return Err(unreadable("dead-letter"));
@@ -408,7 +409,7 @@ impl Driver for Amqp10Driver {
             (messages, _) if matches!(self.subscription.purpose, Usage::Own(_)) => Ok(messages),
             (messages, _) => {
                 let (queue_ttl, now) = (self.subscription.checks.queue_ttl(), SystemClock.wall());
-                let add_retention = |(message, token)| (retention::add(message, queue_ttl, now), token);
+                let add_retention = |(message, token)| (with_queue_ttl(message, queue_ttl, now), token);
                 Ok(messages.into_iter().map(add_retention).collect())
             }
         }
@@ -474,7 +475,7 @@ impl Driver for Amqp10Driver {
             from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         }
         if count == 0 && limits.ordered {
-            return release::keep_order(&self.subscription, slot, limits).await;
+            return keep_order(&self.subscription, slot, limits).await;
         }
         let Some(keep) = surplus.filter(|_| count > 0 && !limits.ordered) else {
             return Ok(()); // `flush` requeues the surplus, after the older messages
@@ -523,3 +524,165 @@ impl Driver for Amqp10Driver {
         closed
     }
 }
+
+// JOINED: The outcomes with which the broker itself delays or dead-letters a message.
+
+/// Returns the outcome that delivers the message again after a delay, with its new attempt.
+pub(super) fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
+    let returned = i64::from(token.returned.unwrap_or(0));
+    let (name, owner) = owner_header(message.attempt().into(), -returned, queue);
+    let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into()), (name, owner.into())];
+    let mut annotations = annotations(message, counts);
+    if !delay.is_zero() {
+        let time = SystemClock.wall() + delay.min(LONGEST_WAIT);
+        let time = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+        let time = Value::Long(i64::try_from(time).unwrap_or(i64::MAX));
+        annotations.insert(Symbol::from(DELIVERY_TIME), time);
+    }
+    modified(false, annotations)
+}
+
+/// Returns the outcome that moves the message to the dead-letter queue, with the cause.
+pub(super) fn dead_letter_outcome(token: &Token, message: &Message) -> Modified {
+    // The kind of a message does not change, so an earlier record of it still holds.
+    let outdated = DeadLetter::HEADERS.into_iter().filter(|name| *name != DeadLetter::KIND).chain([ATTEMPT]);
+    let outdated = outdated.map(|name| (name, HeaderValue::from("")));
+    // The dead-letter queue continues the broker's count.
+    let returned = i64::from(token.returned.unwrap_or(0));
+    modified(true, annotations(message, outdated.chain([(UNSETTLED, (-returned).into())])))
+}
+
+fn modified(undeliverable_here: bool, annotations: Fields) -> Modified {
+    Modified {
+        delivery_failed: Some(false),
+        undeliverable_here: Some(undeliverable_here),
+        message_annotations: Some(annotations),
+    }
+}
+
+/// Returns annotations that change the headers of a message in its queue. They set `headers`, and all headers of
+/// `message` that start with `windlass-`.
+fn annotations<'a>(
+    message: &'a Message,
+    headers: impl IntoIterator<Item = (&'a str, HeaderValue)>,
+) -> Fields {
+    // The message stays without an id, so it needs no origin of one.
+    let is_mark = |name: &str| name.starts_with("windlass-") && name != Message::ID_ORIGIN;
+    let marks = message.headers().iter().filter(|(name, _)| is_mark(name));
+    let marks = marks.map(|(name, value)| (name, value.clone()));
+    let annotations = headers.into_iter().chain(marks).filter_map(|(name, value)| {
+        // The broker converts only these types to AMQP 0-9-1.
+        let value = match value {
+            HeaderValue::Text(text) => Value::String(text),
+            HeaderValue::Bool(value) => Value::Bool(value),
+            HeaderValue::Timestamp(seconds) => Value::Long(i64::try_from(seconds).ok()?),
+            value => Value::Long(value.as_i64()?),
+        };
+        Some((Symbol(format!("{ANNOTATION}{name}")), value))
+    });
+    annotations.collect()
+}
+
+
+
+
+// JOINED: Prepares an ordered source for requeuing its messages.
+
+/// Takes the messages that an earlier source has requeued, if those of this one would end up behind them.
+pub(super) async fn keep_order(
+    Subscription { queue, checks, .. }: &Subscription,
+    slot: &Slot,
+    limits: Prefetch,
+) -> Result<()> {
+    // A classic queue puts each message back in its place.
+    let is_quorum = checks.read(Declaration::is_quorum) == Some(true);
+    if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
+        return Ok(());
+    }
+    // Above the limit in bytes, only their numbers are kept.
+    slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
+    // If the queue delays requeues, taking a further message would delay that one, too.
+    let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
+    if delays_requeues || !take_requeued(|most| take_step(queue, slot, most)).await? {
+        tracing::warn!(target: LOG, queue, "{REQUEUED_OUT_OF_ORDER}");
+    }
+    Ok(())
+}
+
+/// Takes up to `most` messages. Returns true if further requeued ones may follow.
+async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
+    slot.with(|link| link.queue_credit(most))?;
+    slot.flush()?;
+    within(&SystemClock, STEP_LIMIT, slot.wait_until(|link| link.credit == 0)).await.transpose()?;
+    slot.with(|link| link.queue_credit(0))?;
+    slot.flush()?;
+    from_queue("release", queue, slot.wait_until(|link| link.confirmed)).await?;
+    slot.with(|link| Ok(link.take_is_among_requeued()))
+}
+
+
+
+
+// JOINED: Finds the time at which the TTL of its queue ends for a message. A retry stays in its queue, so that TTL keeps running.
+// JOINED: Does no I/O.
+
+/// Sets the retention of a message that has just arrived.
+///
+/// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the message
+/// should have expired by that, the timestamp is from an earlier time, as after a redrive, and the end is unknown.
+pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now: SystemTime) -> Message {
+    let message = message.with_retention(queue_ttl);
+    if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
+}
+
+
+
+
+
+// JOINED: Replaces the dead letters that the broker would drop if they returned, as `rabbitmq_rules/delivery_limit.rs` explains.
+// JOINED:
+// JOINED: A link holds them back, so that no release and no caller can return one. The source gets their copies instead.
+
+/// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
+pub(super) fn is_spent(letter: &Message, token: &Token) -> bool {
+    token.returned > Some(0) && has_exceeded_limit(letter)
+}
+
+/// Replaces the spent letters that have arrived. Passes one on if its copy fails.
+pub(super) async fn replace(queue: &str, slot: &Slot, publisher: &Publisher) -> Result<()> {
+    let spent = slot.with(Link::take_spent)?;
+    if spent.is_empty() {
+        return Ok(());
+    }
+    let copies = Vec::from_iter(spent.iter().map(|(letter, _)| letter.clone().with_unsettled_deliveries(0)));
+    let published = join_all(copies.iter().map(|copy| publisher.publish_copy(queue, copy))).await;
+    if let Some(error) = published.iter().find_map(|result| result.as_ref().err()) {
+        tracing::warn!(
+            target: LOG, queue, error = %Escaped(Chain(error)),
+            "failed to reset the delivery count of dead letters, so the broker drops them if this queue has the \
+             delivery limit that they have exceeded; fix the error, or raise that limit"
+        );
+    }
+    slot.with(|link| {
+        for ((letter, token), result) in spent.into_iter().zip(published) {
+            link.end_spent(letter, token, result.is_ok());
+        }
+        Ok(())
+    })?;
+    slot.flush()
+}
+
+#[test]
+fn a_message_expires_after_the_ttl_if_its_timestamp_can_be_that_of_its_arrival() {
+    let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    let deleted_at = |sent: Option<u64>, ttl: Option<u64>| {
+        with_queue_ttl(Message::new("").with_ready_at(sent.map(at)), ttl.map(Duration::from_secs), at(1_000))
+            .deleted_at()
+    };
+    assert_eq!(deleted_at(Some(990), Some(30)), Some(at(1_020)));
+    assert_eq!(deleted_at(Some(990), None), None);
+    assert_eq!(deleted_at(None, Some(60)), None);
+    assert_eq!(deleted_at(Some(900), Some(60)), None);
+}
+
+

@@ -22,7 +22,7 @@ use super::errors::ended;
 use super::message::read;
 use super::names;
 use super::request::{OpenRequests, Request, Response};
-use super::spent::is_spent;
+use super::driver::is_spent;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::codec::queue::missing;
@@ -33,6 +33,8 @@ use crate::drivers::rabbitmq::rules::pushed::Pushed;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Prefetch};
+
+
 
 /// The time limit for closing. It is long, because the reply follows all messages that are on their way.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
@@ -86,7 +88,7 @@ pub(super) struct Link {
     arrived: Pushed<Token>,
     /// The numbers of the deliveries that were fetched and not settled.
     fetched: HashSet<u32>,
-    /// The [spent](super::spent) letters that have arrived. They count as fetched.
+    /// The [spent](super::driver) letters that have arrived. They count as fetched.
     spent: Vec<(Message, Token)>,
     /// True from the replacement of such a letter until the next window, which asks for its copy.
     has_replaced: bool,

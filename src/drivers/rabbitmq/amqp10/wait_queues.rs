@@ -9,16 +9,15 @@ use super::exclusive::Claims;
 use super::management::{Access, Management};
 use super::names;
 use super::publisher::Publisher;
-use super::receiver::Slot;
+use super::subscription::Slot;
 use crate::broker::topology::QueueSpec;
-use crate::drivers::rabbitmq::delay::{
-    Commands, DECLARE_WAIT_QUEUE, Found, Sender, Way, WayBuilder, permission_refused, possible_wait_queues,
-};
+use crate::drivers::rabbitmq::delay::{Commands, DECLARE_WAIT_QUEUE, Found, Sender, Way, WayBuilder, permission_refused, possible_wait_queues};
 use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+
 
 /// The queue at the end of a way.
 pub(super) struct Home<'a> {

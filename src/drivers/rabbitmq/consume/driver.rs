@@ -5,13 +5,10 @@ mod consumers;
 mod copies;
 mod crashes;
 mod dead_letters;
-mod exclusive;
+pub(in crate::drivers::rabbitmq) mod exclusive;
 mod keyed;
 mod prefetch;
-mod rejecting;
-mod release;
 mod settle;
-mod state;
 mod watchdog;
 
 use std::borrow::Cow;
@@ -23,16 +20,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use self::check::Setup;
 use self::copies::Copies;
 use self::crashes::CrashCounter;
-use self::state::State;
 use super::failing_marker::FailingMarker;
-use super::ownership::Tenure;
-use super::prefetch::{Planner, Situation};
+use super::consumer_mode::Tenure;
+use super::planner::{Planner, Situation};
 use super::subscription::{Slot, Subscription, Token};
-use super::topic::Topic;
+use self::exclusive::Topic;
 use crate::broker::topology::{QueueSpec, subscriber_stem};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::LOG;
@@ -45,6 +42,11 @@ use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, 
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
+use crate::drivers::rabbitmq::restore::Registration;
+
+
+
+
 
 pub(in crate::drivers::rabbitmq) use self::keyed::Keys;
 
@@ -351,3 +353,71 @@ impl Driver for RabbitDriver {
         tokio::join!(end, Box::pin(self.end_crash_counting())).0
     }
 }
+
+// JOINED: The facts about a source that outlive its channels.
+
+/// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
+struct State {
+    setup: Arc<Setup>,
+    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
+    registrations: Vec<Registration>,
+    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
+    vigil: Option<AbortOnDropHandle<()>>,
+    /// The number of names that a subscription has given up.
+    renamed: u64,
+    /// The number of consumers that this source has ever started.
+    started_consumers: u32,
+    handler_name: Option<String>,
+    /// True if the queue may have been replaced by the time that the next channel opens.
+    is_outdated: bool,
+    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
+    may_lack_bindings: bool,
+    /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
+    needs_rebind: bool,
+    /// True if the last inspection has found the arguments of the queue.
+    sees_arguments: bool,
+    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
+    /// the queue for the lost connection.
+    is_claiming: bool,
+    is_closed: bool,
+}
+
+impl State {
+    fn new(setup: Arc<Setup>, registrations: Vec<Registration>, is_claiming: bool) -> Self {
+        Self {
+            sees_arguments: setup.profile.is_revealed(),
+            setup,
+            registrations,
+            vigil: None,
+            renamed: 0,
+            started_consumers: 0,
+            handler_name: None,
+            is_outdated: false,
+            may_lack_bindings: false,
+            needs_rebind: false,
+            is_claiming,
+            is_closed: false,
+        }
+    }
+
+    /// Counts a consumer before it starts, because the broker may have it even after an error. Returns its number.
+    fn count_consumer(&mut self) -> u32 {
+        self.started_consumers = self.started_consumers.saturating_add(1);
+        self.started_consumers
+    }
+
+    /// Records that a consumer has started. Returns true if the queue needs its bindings again.
+    fn note_consumer(&mut self) -> bool {
+        self.is_claiming = false;
+        self.is_outdated = true;
+        std::mem::take(&mut self.may_lack_bindings)
+    }
+
+    fn note_missing_queue(&mut self) {
+        self.is_outdated = true;
+        self.may_lack_bindings = true;
+    }
+}
+
+
+

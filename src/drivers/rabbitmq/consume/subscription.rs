@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
 
 use futures::task::AtomicWaker;
 use futures::{FutureExt, StreamExt};
@@ -16,10 +17,9 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acks::{Acks, Burst};
-use super::last_deliveries::LastDeliveries;
 use super::log_growth::LogGrowth;
-use super::ownership::Tenure;
-use super::prefetch::{LastTimeout, Planner, Situation};
+use super::consumer_mode::Tenure;
+use super::planner::{LastTimeout, Planner, Situation};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::connect::channel::Channel;
@@ -31,6 +31,12 @@ use crate::drivers::rabbitmq::rules::late_returns::LateReturns;
 use crate::drivers::rabbitmq::rules::pushed::Pushed;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
+use crate::engine::log;
+use crate::source::{Cause, Destination};
+
+
+
+
 
 /// Acks wait for others, so that one frame acks many. They are sent after this time, or when they are a quarter of the
 /// messages that the broker may push.
@@ -587,3 +593,35 @@ async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
         }
     }
 }
+
+// JOINED: Remembers the deliveries that have reached the delivery limit. Closing their channel dead-letters the unsettled ones.
+// JOINED:
+// JOINED: A requeue does not count since RabbitMQ 4.3, and before that, a copy replaces it in time. But if that copy is refused,
+// JOINED: the message stays unsettled until the channel closes.
+
+/// The id and the attempt of each such delivery, by its tag. Some may be settled already.
+#[derive(Default)]
+pub(super) struct LastDeliveries(BTreeMap<u64, (String, u32)>);
+
+impl LastDeliveries {
+    pub(in crate::drivers::rabbitmq) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
+        // Settled ones are removed here, so that an ack costs nothing more.
+        if self.0.len() > 2 * acks.unsettled.len() {
+            self.0.retain(|tag, _| acks.unsettled.contains_key(tag));
+        }
+        self.0.insert(tag, (message.id().to_owned(), message.attempt()));
+    }
+
+    /// Logs the unsettled ones, after their channel has closed.
+    pub(super) fn log_unsettled(&self, queue: &str, destination: &Destination, acks: &Acks) {
+        let cause = Cause::new("delivery_limit").with_detail(
+            "the message reached the queue's delivery limit when the source closed without settling it",
+        );
+        for (_, (id, attempt)) in self.0.iter().filter(|(tag, _)| acks.unsettled.contains_key(tag)) {
+            log::dead_lettered(queue, destination, id, *attempt, &cause);
+        }
+    }
+}
+
+
+

@@ -15,12 +15,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::delays::Delay;
-use super::parts::Part;
-use super::{Group, Way};
+use super::{Part, Group, Way};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::restore::lock::{self, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+
 
 const LOG: &str = "windlass::rabbitmq";
 

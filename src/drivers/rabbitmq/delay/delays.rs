@@ -25,7 +25,7 @@ pub(super) struct Delay {
 
 impl Delay {
     /// Returns the delays of all wait queues that are not temporary, longest first.
-    pub(super) fn all() -> Vec<Self> {
+    pub(in crate::drivers::rabbitmq) fn all() -> Vec<Self> {
         let mut all = Vec::from_iter(summands().chain(round()).map(|millis| Self { millis }));
         all.sort_by(|one, other| other.cmp(one));
         all

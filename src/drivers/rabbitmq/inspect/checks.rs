@@ -10,12 +10,13 @@ use crate::broker::topology::QueueSpec;
 use crate::broker::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, bare_queue};
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::declare::difference::{Current, Difference};
+use crate::drivers::rabbitmq::connect::difference::{Current, Difference};
 use crate::drivers::rabbitmq::message::{table, text, write_table};
 use crate::drivers::rabbitmq::rules::declaration::{Declaration, QueueAddress, own_queues, stream_refused};
 use crate::drivers::rabbitmq::rules::risks::{Hazard, hazards};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::source::Risk;
+
 
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
 const INVALID: &str = "0 (windlass inspects the queue)";

@@ -11,9 +11,10 @@ use super::profile::Profile;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::declare::difference::Difference;
+use crate::drivers::rabbitmq::connect::difference::Difference;
 use crate::drivers::rabbitmq::message::short;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
+
 
 /// Returns `None` if the name is too long. Users who may retry messages have the permissions for it.
 fn marker_of(queue: &str) -> Option<ShortString> {

@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::outgoing::Outlet;
-use super::outlets::Outlets;
+use super::publisher::Outlet;
+use super::channel_table::Outlets;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::error::Result;
+
+
+
+
 
 /// A channel closes after one or two such periods without a message.
 const SWEEP_PERIOD: Duration = Duration::from_secs(20);

@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::graph::Node;
-use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec, Destination};
+
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Object {
@@ -70,3 +71,102 @@ impl fmt::Display for Object {
         }
     }
 }
+
+// JOINED: Follows the routes between exchanges and queues.
+
+/// An exchange or a queue, by its name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Node<'a> {
+    Exchange(&'a str),
+    Queue(&'a str),
+}
+
+impl<'a> From<&'a Destination> for Node<'a> {
+    fn from(destination: &'a Destination) -> Self {
+        match destination {
+            Destination::Exchange(name) => Self::Exchange(name),
+            Destination::Queue(name) => Self::Queue(name),
+        }
+    }
+}
+
+impl From<Node<'_>> for Destination {
+    fn from(node: Node<'_>) -> Self {
+        match node {
+            Node::Exchange(name) => Self::Exchange(name.to_owned()),
+            Node::Queue(name) => Self::Queue(name.to_owned()),
+        }
+    }
+}
+
+/// A step that a message can take, from the first node to the second.
+pub(super) type Edge<'a> = (Node<'a>, Node<'a>);
+
+pub(super) fn reversed((from, to): Edge<'_>) -> Edge<'_> {
+    (to, from)
+}
+
+/// Returns the `starts`, and all nodes to which these edges lead from them. The edges can form cycles.
+pub(super) fn reach<'a>(
+    starts: impl IntoIterator<Item = Node<'a>>,
+    edges: impl Iterator<Item = Edge<'a>>,
+) -> BTreeSet<Node<'a>> {
+    let mut successors = BTreeMap::<_, Vec<_>>::new();
+    for (from, to) in edges {
+        successors.entry(from).or_default().push(to);
+    }
+    let mut reached = BTreeSet::new();
+    let mut pending = Vec::from_iter(starts);
+    while let Some(node) = pending.pop() {
+        reached.insert(node);
+        pending.extend(successors.remove(&node).into_iter().flatten());
+    }
+    reached
+}
+
+
+
+
+// JOINED: The objects for which a caller waits.
+
+pub(super) enum Scope {
+    All,
+    /// These exchanges with all their bindings, and these queues.
+    Part {
+        exchanges: BTreeSet<String>,
+        queues: BTreeSet<String>,
+    },
+}
+
+impl Scope {
+    pub(super) fn of(nodes: BTreeSet<Node<'_>>) -> Self {
+        let (mut exchanges, mut queues) = (BTreeSet::new(), BTreeSet::new());
+        for node in nodes {
+            match node {
+                Node::Exchange(name) => exchanges.insert(name.to_owned()),
+                Node::Queue(name) => queues.insert(name.to_owned()),
+            };
+        }
+        Self::Part { exchanges, queues }
+    }
+
+    pub(super) fn contains(&self, object: &Object) -> bool {
+        let Self::Part { exchanges, queues } = self else { return true };
+        match object {
+            Object::Exchange(exchange) => exchanges.contains(&exchange.name),
+            Object::Queue(queue) => queues.contains(&queue.name),
+            Object::Binding(binding) => exchanges.contains(&binding.source),
+        }
+    }
+
+    /// Returns the number of exchanges and queues.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::All => usize::MAX,
+            Self::Part { exchanges, queues } => exchanges.len() + queues.len(),
+        }
+    }
+}
+
+
+

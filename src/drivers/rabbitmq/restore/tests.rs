@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::graph::Node;
+use super::object::Node;
 use super::{Declared, Object, Protocol, Registration, Requests, Restorer, Via};
 use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
 use crate::clock::{Clock, SystemClock};
@@ -17,6 +17,8 @@ use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
+
+
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 

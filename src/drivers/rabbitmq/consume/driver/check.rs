@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(super) struct Setup {
     pub(super) profile: Profile,
     pub(super) dead_letters: DeadLetterPlan,
-    /// Set once a [rejected](super::rejecting) dead letter has shown whether further ones arrive.
+    /// Set once a [rejected](super::dead_letters) dead letter has shown whether further ones arrive.
     pub(super) rejecting_works: OnceCell<bool>,
 }
 

@@ -16,14 +16,17 @@ use crate::drivers::rabbitmq::client::count_until;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::classify;
 use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
-use crate::drivers::rabbitmq::consume::consumer_tag::consumer_tag;
-use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
 use crate::drivers::rabbitmq::consume::subscription::{Reading, Slot, Subscription};
 use crate::drivers::rabbitmq::inspect::profile::Kind;
 use crate::drivers::rabbitmq::message::table;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::Destination;
+
+
+
+
 
 /// The time for which a queue can have messages, and not use the credit of its consumer.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(5);
@@ -313,4 +316,35 @@ fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
     let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
     let timeout = own_timeout.map(|millis| ("x-consumer-timeout", AMQPValue::LongLongInt(millis)));
     table(priority.into_iter().chain(timeout))
+}
+
+// JOINED: Names the consumers of a source, so that an operator can tell which program holds a message.
+
+/// The room that a tag has before its number, in bytes.
+const LONGEST_START: usize = 244;
+
+/// Returns the tag of a consumer. It starts with the program's `own` tag, or else with the names of the handler and the host.
+///
+/// The number makes it sort after the tags of earlier consumers. When a channel ends, a quorum queue of RabbitMQ 3 returns
+/// the messages of its consumers in that order.
+pub(in crate::drivers::rabbitmq) fn consumer_tag(
+    own: Option<&str>,
+    handler: Option<&str>,
+    number: u32,
+) -> ShortString {
+    let start = own.map_or_else(|| with_host(handler.unwrap_or("windlass")), str::to_owned);
+    format!("{}-{number:010}", &start[..start.floor_char_boundary(LONGEST_START)]).into()
+}
+
+fn with_host(name: &str) -> String {
+    whoami::hostname().map_or_else(|_| name.to_owned(), |host| format!("{name}@{host}"))
+}
+
+
+
+
+#[test]
+fn a_long_name_is_cut_between_characters() {
+    let tag = consumer_tag(None, Some(&"€".repeat(100)), 7);
+    assert_eq!(tag.as_str(), format!("{}-0000000007", "€".repeat(81)));
 }

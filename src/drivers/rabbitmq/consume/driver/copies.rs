@@ -7,17 +7,17 @@ use parking_lot::Mutex;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::errors::{
-    alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission,
-};
+use crate::drivers::rabbitmq::connect::errors::{alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission};
 use crate::drivers::rabbitmq::consume::subscription::Token;
-use crate::drivers::rabbitmq::delay::wait_queues::Journey;
+use crate::drivers::rabbitmq::wait_queues::Journey;
 use crate::drivers::rabbitmq::delay::{Group, Sender, Way, WayBuilder};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::Via;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
+
+
 
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);

@@ -1,12 +1,14 @@
 //! Publishes dead letters: to a queue, or through the dead-letter exchange of their queue.
 //!
 //! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings. So
-//! dead letters are published, with a confirmation. They are [rejected](super::rejecting) only if the user may not publish.
+//! dead letters are published, with a confirmation. They are [rejected](self) only if the user may not publish.
+
+use std::time::Duration;
 
 use super::RabbitDriver;
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::client::{Client, count_until};
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
@@ -16,6 +18,7 @@ use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, SourceOptions};
+use crate::broker::topology::standard::DEAD_LETTER_KEY;
 
 /// The header of a dead letter that the broker has routed back to its queue. Unlike `x-death`, it outlasts retries.
 const RETURNED: &str = "windlass-dead-letter-returned";
@@ -183,3 +186,62 @@ impl RabbitDriver {
         Some(letter.clone().with_headers(headers))
     }
 }
+
+// JOINED: Leaves dead letters to the broker, for a source with `native_dead_letters` whose user may not publish them.
+// JOINED:
+// JOINED: The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to arrive.
+
+/// The time in which the first rejected message must reach the dead-letter queue.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
+
+impl RabbitDriver {
+    /// Rejects a dead letter. Returns the `refusal` of its copy instead if it might not arrive.
+    pub(super) async fn reject_letter(
+        &self,
+        plan: &DeadLetterPlan,
+        token: &Token,
+        letter: &Message,
+        refusal: Error,
+    ) -> Result<()> {
+        let setup = self.setup();
+        // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
+        if token.is_rerouted && setup.profile.text(DEAD_LETTER_KEY).is_none() {
+            return Err(refusal);
+        }
+        let mut is_first = false;
+        let works = setup.rejecting_works.get_or_try_init(|| {
+            is_first = true;
+            self.reject_first(plan.required_queue().unwrap_or(&plan.queue), token, letter)
+        });
+        if !*works.await? {
+            return Err(refusal);
+        }
+        plan.note(letter, true);
+        if is_first { Ok(()) } else { self.with(token, |open| open.reject(token.tag)) }
+    }
+
+    /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
+    async fn reject_first(&self, queue: &str, token: &Token, letter: &Message) -> Result<bool> {
+        let before = match self.client.count("settle", queue).await {
+            Err(error) if is_out_of_reach(&error) => return Ok(false),
+            found => found?,
+        };
+        let channel = self.client.consuming.channel().await?;
+        self.with(token, |open| open.reject(token.tag))?;
+        let has_grown = |found: &lapin::Queue| u64::from(found.message_count()) > before.messages;
+        if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
+            return Ok(true);
+        }
+        tracing::error!(
+            target: LOG,
+            queue = self.queue,
+            id = letter.id(),
+            "a dead letter may have been lost, because it did not appear in dead-letter queue {queue:?} \
+             after it was rejected; check the dead-letter exchange and its bindings"
+        );
+        Ok(before.has_consumers)
+    }
+}
+
+
+

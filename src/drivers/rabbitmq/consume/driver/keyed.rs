@@ -7,13 +7,14 @@ use std::sync::{Once, OnceLock};
 use super::RabbitDriver;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::engine::Findings;
 use crate::error::Escaped;
 use crate::message::Message;
 use crate::source::{KeyFacts, RetryLimits};
+
 
 /// What the source knows of the keys, and the warnings about them.
 pub(in crate::drivers::rabbitmq) struct Keys {

@@ -12,9 +12,11 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
-use crate::drivers::rabbitmq::inspect::probes::{Answer, Probe};
+use crate::drivers::rabbitmq::connect::probes::{Answer, Probe};
 use crate::error::Escaped;
 use crate::network::url::Address;
+
+
 
 /// The time without a delivery after which the queue is probed.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -41,13 +41,13 @@ impl<'a> Difference<'a> {
 }
 
 /// Returns true if the exchange or queue exists with other settings. LavinMQ does not name the difference.
-pub(super) fn is_conflict(error: &Error) -> bool {
+pub(in crate::drivers::rabbitmq) fn is_conflict(error: &Error) -> bool {
     let refusal = Chain(error).to_string();
     Difference::in_refusal(&refusal).is_some() || refusal.ends_with("' declared with other arguments")
 }
 
 /// Returns true if an exchange exists with another type.
-pub(super) fn is_type_conflict(error: &Error) -> bool {
+pub(in crate::drivers::rabbitmq) fn is_type_conflict(error: &Error) -> bool {
     Difference::in_refusal(&Chain(error).to_string()).is_some_and(|found| found.setting == "type")
 }
 

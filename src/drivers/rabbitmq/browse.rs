@@ -8,8 +8,8 @@ use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
 
-use super::checks::inspect;
-use super::profile::{Kind, is_requeued_as_copy};
+use super::inspect::checks::inspect;
+use super::inspect::profile::{Kind, is_requeued_as_copy};
 use crate::broker::backend::Visitor;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
@@ -24,6 +24,8 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::amqp::Mark;
 
+
+
 /// The number of copies that are published at once.
 const COPIES: usize = 100;
 
@@ -37,7 +39,7 @@ const COPY_TEST_TIME: Duration = Duration::from_secs(2);
 const REQUEUE_TIME: Duration = Duration::from_micros(200);
 
 /// Visits the messages that the queue has at the start. They stay unsettled until the end, so that none arrives twice.
-pub(in crate::drivers::rabbitmq) async fn scan(
+pub(super) async fn scan(
     client: &Client,
     queue: &str,
     has_dead_letters: bool,

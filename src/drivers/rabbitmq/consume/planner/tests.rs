@@ -3,11 +3,12 @@ use std::time::{Duration, Instant};
 use super::{LONGEST_SURPLUS, PAUSE, Planner, Reason, SHORTAGE, Situation, Step};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::consume::acks::Acks;
-use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::declaration::{Declaration, Version};
 use crate::engine::Credit;
 use crate::source::Prefetch;
+
 
 /// A planner whose steps all succeed at once.
 struct Channel {

@@ -18,7 +18,7 @@ mod tests;
 use std::time::{Duration, Instant};
 
 use super::acks::{Acks, Turnover};
-use super::ownership::{Tenure, can_hand_over};
+use super::consumer_mode::{Tenure, can_hand_over};
 use super::requeues::{Round, SMALL_ROUND};
 use crate::clock::after;
 use crate::drivers::rabbitmq::facts::LONG_CONSUMER_TIMEOUT;
@@ -26,6 +26,7 @@ use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::consumer_timeout;
 use crate::engine::Credit;
 use crate::source::Prefetch;
+
 
 /// The highest prefetch of a fixed consumer, unless its first fetch needs more.
 const FIXED_PREFETCH: usize = 250;

@@ -3,39 +3,43 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{try_join_all, join_all};
 use lapin::ExchangeKind;
-use lapin::options::ExchangeDeclareOptions;
+use lapin::options::{ExchangeDeclareOptions, BasicAckOptions, BasicGetOptions};
+use lapin::message::Delivery;
 
-use super::{
-    Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, WayBuilder, permission_refused,
-    possible_wait_queues,
-};
+use super::delay::{Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, WayBuilder, permission_refused, possible_wait_queues};
 use crate::broker::topology::QueueSpec;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::declare::declarer::Session;
-use crate::drivers::rabbitmq::message::short;
+use crate::drivers::rabbitmq::message::{short, received};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
+use crate::broker::backend::StorageKey;
+use crate::drivers::rabbitmq::rules::{ReadFrom, counted_for};
+
+
+
+
 
 /// The number of channels on which wait queues are looked up. Each missing one ends its channel.
 const LOOKUPS: usize = 8;
 
 /// A message at the start of its way.
-pub(in crate::drivers::rabbitmq) struct Journey<'a> {
+pub(super) struct Journey<'a> {
     exchange: Option<String>,
     key: &'a str,
     first_stop: String,
-    pub(in crate::drivers::rabbitmq) message: Message,
+    pub(super) message: Message,
 }
 
 impl<'a> Journey<'a> {
-    pub(in crate::drivers::rabbitmq) fn new(way: &'a Way<'_>, message: &'a Message) -> Self {
+    pub(super) fn new(way: &'a Way<'_>, message: &'a Message) -> Self {
         Self {
             exchange: way.exchange(),
             key: way.key(message),
@@ -44,7 +48,7 @@ impl<'a> Journey<'a> {
         }
     }
 
-    pub(in crate::drivers::rabbitmq) fn target(&self) -> Target<'_> {
+    pub(super) fn target(&self) -> Target<'_> {
         match &self.exchange {
             Some(exchange) => Target::Through { exchange, key: self.key, stop: &self.first_stop },
             None => Target::Queue(&self.first_stop),
@@ -54,7 +58,7 @@ impl<'a> Journey<'a> {
 
 impl Client {
     /// Publishes a message that joins its queue after a delay, with its routing key.
-    pub(in crate::drivers::rabbitmq) async fn publish_on_way(
+    pub(super) async fn publish_on_way(
         &self,
         queue: &str,
         message: &Message,
@@ -79,7 +83,7 @@ impl Client {
     }
 
     /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
-    pub(in crate::drivers::rabbitmq) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
+    pub(super) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
         if !Way::is_needed(queue, copy) {
             return self.publisher.publish_copy(Target::Queue(queue), copy).await;
         }
@@ -90,7 +94,7 @@ impl Client {
     }
 
     /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
-    pub(in crate::drivers::rabbitmq) fn has_declared_temporary(&self, queue: &str) -> bool {
+    pub(super) fn has_declared_temporary(&self, queue: &str) -> bool {
         // A temporary wait queue would drop a retry that a full queue refuses.
         let is_temporary = |queue: &QueueSpec| {
             queue.exclusive || queue.auto_delete && queue.arguments.get("x-overflow").is_none()
@@ -99,7 +103,7 @@ impl Client {
     }
 
     /// Finds the wait queues of a queue by their exchanges, because another program can have a queue of such a name.
-    pub(in crate::drivers::rabbitmq) async fn find_wait_queues(
+    pub(super) async fn find_wait_queues(
         &self,
         operation: &'static str,
         queue: &str,
@@ -136,13 +140,13 @@ impl Client {
     }
 
     /// Returns the I/O for the ways of a queue.
-    pub(in crate::drivers::rabbitmq) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
+    pub(super) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
         WayCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
     }
 }
 
 /// Creates the wait queues that their messages have not managed to create.
-pub(in crate::drivers::rabbitmq) async fn finish_wait_queues(ways: Arc<WayBuilder>, client: Weak<Client>) {
+pub(super) async fn finish_wait_queues(ways: Arc<WayBuilder>, client: Weak<Client>) {
     loop {
         for unfinished in ways.next_unfinished().await {
             let Some(client) = client.upgrade() else { return };
@@ -151,7 +155,7 @@ pub(in crate::drivers::rabbitmq) async fn finish_wait_queues(ways: Arc<WayBuilde
     }
 }
 
-pub(in crate::drivers::rabbitmq) struct WayCommands<'a> {
+pub(super) struct WayCommands<'a> {
     client: &'a Client,
     queue: &'a str,
     session: Session<'a>,
@@ -215,3 +219,46 @@ impl Commands for WayCommands<'_> {
         self.session.end().await;
     }
 }
+
+// JOINED: Ends the delays of messages, by moving them from their wait queues to their queue.
+
+const RUN_NOW: &str = "run messages now";
+
+/// The number of messages that move at once.
+const PAGE: usize = 50;
+
+/// Takes one message for each key, from the wait queue that it names. Returns the number of moved messages.
+pub(super) async fn run_now(
+    client: &Client,
+    queue: &str,
+    keys: &[StorageKey],
+) -> Result<u64> {
+    let channel = client.consuming.channel().await?;
+    let mut moved = 0;
+    for page in keys.chunk_by(StorageKey::eq).flat_map(|keys| keys.chunks(PAGE)) {
+        let requests = page.iter().filter_map(StorageKey::text).map(|name| {
+            let name = String::from_utf8_lossy(name).into_owned();
+            channel.answer(RUN_NOW, channel.basic_get(name.into(), BasicGetOptions::default()))
+        });
+        let taken = try_join_all(Vec::from_iter(requests)).await?;
+        let copies = taken.into_iter().flatten().map(|got| move_to_queue(client, &channel, queue, got.delivery));
+        for result in join_all(copies).await {
+            result?;
+            moved += 1;
+        }
+    }
+    channel.answer(RUN_NOW, channel.close(200, "".into())).await?;
+    Ok(moved)
+}
+
+/// Acks a message after its copy is confirmed. The copy keeps its attempt.
+async fn move_to_queue(client: &Client, channel: &Channel, queue: &str, delivery: Delivery) -> Result<()> {
+    let tag = delivery.delivery_tag;
+    let message =
+        received(delivery, ReadFrom { queue, has_dead_letters: false }).with_unsettled_deliveries(0);
+    client.publish_copy(queue, &counted_for(&message, queue)).await?;
+    channel.answer(RUN_NOW, channel.basic_ack(tag, BasicAckOptions::default())).await
+}
+
+
+
