@@ -26,6 +26,8 @@ pub(super) mod rules;
 #[cfg(feature = "rabbitmq")]
 mod backend;
 #[cfg(feature = "rabbitmq")]
+mod browse;
+#[cfg(feature = "rabbitmq")]
 mod client;
 #[cfg(feature = "rabbitmq")]
 mod connect;
@@ -41,6 +43,8 @@ mod inspect;
 mod message;
 #[cfg(feature = "rabbitmq")]
 mod publish;
+#[cfg(feature = "rabbitmq")]
+mod wait_queues;
 
 // Public at the top of the crate.
 #[cfg(feature = "admin")]
@@ -49,11 +53,6 @@ pub mod admin;
 pub mod amqp091;
 #[cfg(feature = "amqp10")]
 pub mod amqp10;
-#[cfg(feature = "rabbitmq")]
-mod browse;
-#[cfg(feature = "rabbitmq")]
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-mod wait_queues;
 
 #[cfg(feature = "rabbitmq")]
 const LOG: &str = "windlass::rabbitmq";

@@ -104,6 +104,11 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
 use crate::precompiled::Precompiled;
 
+const LOG: &str = "windlass::admin";
+
+/// A limit that no message reaches. RabbitMQ 4 defaults to 20, and 3.10 refuses -1, which means no limit.
+const DELIVERY_LIMIT: u32 = 1_000_000;
+
 /// A user name or a password. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
@@ -229,10 +234,11 @@ impl Admin {
                     _ => return Err(error),
                 }
             }
-            tracing::info!(change = step.text, "applied a change to the broker");
+            tracing::info!(target: LOG, change = step.text, "applied a change to the broker");
         }
         for conflict in &survey.conflicts {
             tracing::warn!(
+                target: LOG,
                 conflict,
                 "part of the deployment conflicts with existing broker settings, and was not applied"
             );

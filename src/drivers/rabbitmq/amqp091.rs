@@ -9,7 +9,6 @@
     doc = include_str!("../../../docs/reference/rabbitmq.md")
 )]
 
-
 pub use super::connect::config::Config;
 pub use super::message::Properties;
 
@@ -17,29 +16,14 @@ use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use tokio_util::task::AbortOnDropHandle;
-
 use super::backend::broker;
 use crate::broker::Broker;
-use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::config::Config;
-use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::login::GetConfig;
-use crate::drivers::rabbitmq::declare::declarer::Declarer;
-use crate::drivers::rabbitmq::delay::WayBuilder;
 use crate::drivers::rabbitmq::wait_queues::finish_wait_queues;
-use crate::drivers::rabbitmq::connect::probes::Probes;
-use crate::drivers::rabbitmq::publish::publisher::Publisher;
-use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
-use crate::drivers::rabbitmq::rules::priority_guard::PriorityGuard;
-use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::precompiled::Precompiled;
-
-// JOINED: Opens a broker from a [`Config`], or from the settings that all brokers share.
 
 /// Opens `amqp://` or `amqps://`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -70,11 +54,7 @@ pub struct RabbitMq {
 impl RabbitMq {
     /// Uses these settings for each connection.
     pub fn new(config: Config) -> Self {
-        let endpoint = Endpoint {
-            startup_timeout: config.startup_timeout,
-            compression: config.compression,
-            ..Endpoint::default()
-        };
+        let endpoint = config.endpoint();
         Self { config: Arc::new(move || Box::pin(ready(Ok(config.clone())))), endpoint }
     }
 
@@ -90,41 +70,7 @@ impl RabbitMq {
     #[inline(never)]
     fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
         Box::pin(async move {
-            let dialer =
-                Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
-            let [consuming, publishing, bulk] = ["consume", "publish", "bulk"]
-                .map(|purpose| Connection::new(&dialer, &self.config, purpose, None));
-            let channel = dialer.start(|| consuming.channel()).await?;
-            let _ = channel.close(200, "".into()).await;
-            publishing.set_publish_timeout(consuming.publish_timeout());
-            let consuming = Arc::new(consuming);
-            let silent = Dialer::silent(&self.endpoint);
-            let declarer = Arc::new(Declarer::new(
-                Arc::clone(&consuming),
-                Arc::clone(&silent),
-                Arc::clone(&self.config),
-            ));
-            let priorities = PriorityGuard::new(Arc::clone(&dialer));
-            let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
-            let ways = Arc::<WayBuilder>::default();
-            let client = Arc::new_cyclic(|client| Client {
-                consuming,
-                probes: Probes::new(silent, self.config),
-                publisher: Publisher::new(publishing, bulk, Arc::clone(&restorer)),
-                restorer_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())),
-                ways_task: AbortOnDropHandle::new(tokio::spawn(finish_wait_queues(
-                    Arc::clone(&ways),
-                    client.clone(),
-                ))),
-                declarer,
-                restorer,
-                accepted: Mutex::default(),
-                last_foreign: Mutex::default(),
-                risks: Default::default(),
-                has_logged_outage: false.into(),
-                ways,
-                priorities,
-            });
+            let client = Client::connect(&self.endpoint, self.config, finish_wait_queues).await?;
             Ok(broker(client).with_compression(self.endpoint.compression))
         })
     }
@@ -135,6 +81,3 @@ impl fmt::Debug for RabbitMq {
         f.debug_struct("RabbitMq").finish_non_exhaustive()
     }
 }
-
-
-

@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
+use super::browse::scan;
 use super::client::Client;
 use super::connect::channel::Channel;
-use super::consume::driver::{Access, Keys, RabbitDriver};
-use super::consume::driver::exclusive::Topic;
+use super::consume::driver::{Access, Keys, RabbitDriver, Topic};
 use super::delay::Way;
-use super::wait_queues::run_now;
-use super::browse::scan;
 use super::inspect::checks::{declaration_of, inspect};
 use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
 use super::rules::declaration::Declaration;
 use super::rules::refuse_reserved_name;
+use super::wait_queues::run_now;
 use crate::broker::backend::refusals::unsupported;
-use crate::broker::backend::{Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools, View, Visitor};
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools,
+    View, Visitor,
+};
 use crate::broker::topology::delayed::asks_for_delay;
 use crate::broker::topology::routing::follow;
 use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscriber_stem};
@@ -31,10 +33,6 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
-
-
-
-
 
 /// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
 const LONGEST_NAME: usize = 251;
@@ -59,7 +57,7 @@ impl RabbitBackend {
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
     async fn open_exclusive(&self, queue: String, access: Access) -> Result<Arc<dyn MessageSource>> {
         let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
-        let profile = Profile::exclusive(Declaration::default(), client.consuming.version());
+        let profile = Profile::exclusive(Declaration::default(), client.consuming().version());
         let driver = RabbitDriver::new(client, queue, access, options, profile, Keys::new(false))?;
         driver.occupy().await?;
         open_source(driver).await
@@ -84,7 +82,7 @@ impl RabbitBackend {
         publish: impl Fn() -> F,
     ) -> Result<T> {
         check("publish", exchange)?;
-        let Client { consuming, restorer, .. } = &*self.client;
+        let (consuming, restorer) = (self.client.consuming(), self.client.restorer());
         let mut published = publish().await;
         if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
             && restorer.may_be_unused(exchange)
@@ -106,7 +104,7 @@ impl RabbitBackend {
     /// Returns true if a topology shows that the delayed message plugin takes this message, which it would also return.
     fn is_kept_by_plugin(&self, exchange: &str, key: &str, message: &Message) -> bool {
         asks_for_delay(message.headers())
-            && self.client.restorer.with_record(|record| {
+            && self.client.restorer().with_record(|record| {
                 let passed = follow(record, exchange, key, message.headers()).exchanges;
                 passed.iter().filter_map(|name| record.exchange(name)).any(ExchangeSpec::is_delayed)
             })
@@ -115,7 +113,7 @@ impl RabbitBackend {
     /// Returns the settings of an exclusive queue from a topology.
     fn exclusive_queue(&self, queue: &str) -> Option<QueueSpec> {
         self.client
-            .restorer
+            .restorer()
             .with_record(|record| record.queue(queue).filter(|found| found.exclusive).cloned())
     }
 }
@@ -138,10 +136,10 @@ impl Backend for RabbitBackend {
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
             check_source("open", queue, options)?;
-            self.client.restorer.prepare_queue(queue).await?;
+            self.client.restorer().prepare_queue(queue).await?;
             let (profile, access) = match self.exclusive_queue(queue) {
                 Some(spec) => (
-                    Profile::exclusive(declaration_of(&spec), self.client.consuming.version()),
+                    Profile::exclusive(declaration_of(&spec), self.client.consuming().version()),
                     Access::Declared(spec),
                 ),
                 None => (inspect(&self.client, "open", queue).await?, Access::Shared),
@@ -201,7 +199,7 @@ impl Backend for RabbitBackend {
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.client.publisher.ping())
+        Box::pin(self.client.publisher().ping())
     }
 
     fn scan<'a>(
@@ -225,7 +223,7 @@ impl Backend for RabbitBackend {
             } else {
                 Target::Listeners { exchange, key }
             };
-            self.on_exchange(exchange, || self.client.publisher.publish(target, &message)).await
+            self.on_exchange(exchange, || self.client.publisher().publish(target, &message)).await
         })
     }
 
@@ -234,7 +232,7 @@ impl Backend for RabbitBackend {
         Routed { exchange, key, message, .. }: Routed<'a>,
     ) -> BoxFuture<'a, Result<Message>> {
         Box::pin(async move {
-            let publisher = &self.client.publisher;
+            let publisher = self.client.publisher();
             if !exchange.is_empty() {
                 let target = Target::Exchange { exchange, key };
                 return self.on_exchange(exchange, || publisher.request(target, &message)).await;
@@ -270,7 +268,7 @@ impl Backend for RabbitBackend {
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check("broadcast", topic)?;
-            match self.client.publisher.publish(Target::Topic(topic), &message).await {
+            match self.client.publisher().publish(Target::Topic(topic), &message).await {
                 // The topic has never had a subscriber.
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 published => published,
@@ -284,7 +282,7 @@ impl Backend for RabbitBackend {
             let queue = QueueSpec::temporary(subscriber_stem(topic)).name;
             let opened = self.open_exclusive(queue.clone(), Access::Subscribed(Topic::new(topic))).await;
             if opened.is_ok() {
-                self.client.restorer.add_subscriber(&queue, topic);
+                self.client.restorer().add_subscriber(&queue, topic);
             }
             // Only an open source waits for an exchange of another type.
             opened.map_err(|error| match error.kind() {
@@ -304,18 +302,13 @@ impl Backend for RabbitBackend {
                 return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
             }
             let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
-            self.client.restorer.add_claim(queue);
+            self.client.restorer().add_claim(queue);
             Ok(source)
         })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Client { consuming, probes, publisher, restorer_task, ways_task, .. } = &*self.client;
-            restorer_task.abort();
-            ways_task.abort();
-            futures::join!(consuming.close(), probes.close(), publisher.close());
-        })
+        Box::pin(self.client.close())
     }
 
     fn tools(&self) -> &dyn Tools {

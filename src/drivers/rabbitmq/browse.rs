@@ -13,18 +13,16 @@ use super::inspect::profile::{Kind, is_requeued_as_copy};
 use crate::broker::backend::Visitor;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::{Client, count, count_until};
+use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count, count_until};
 use crate::drivers::rabbitmq::connect::errors::{classify, lacks_permission};
-use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
 use crate::drivers::rabbitmq::message::received;
 use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
 use crate::drivers::rabbitmq::rules::{Extent, ReadFrom, counted_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::amqp::Mark;
-
-
 
 /// The number of copies that are published at once.
 const COPIES: usize = 100;
@@ -59,7 +57,7 @@ pub(super) async fn scan(
     let is_hidden = profile.counts_requeues && profile.delivery_limit().is_none();
     let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
     let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
-    let reader = Reader { client, channel: client.consuming.channel().await?, queue, mark: Mark::random() };
+    let reader = Reader { client, channel: client.consuming().channel().await?, queue, mark: Mark::random() };
     let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
     let from = ReadFrom { queue, has_dead_letters };
     // Also asks an empty queue, which may refuse to be browsed.

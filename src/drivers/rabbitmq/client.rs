@@ -1,65 +1,171 @@
 //! The connections of a broker, and the commands that look at a queue.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use lapin::Queue;
-use lapin::options::{BasicQosOptions, QueueDeclareOptions};
-use lapin::types::FieldTable;
+use lapin::options::ExchangeDeclareOptions;
+use lapin::{ExchangeKind, Queue};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::LOG;
 use super::connect::channel::Channel;
 use super::connect::connection::Connection;
+use super::connect::count::{count, reliable_count};
 use super::connect::errors::{classify, explain_look_up, lacks_permission};
-use super::declare::declarer::Declarer;
-use super::delay::WayBuilder;
+use super::connect::login::GetConfig;
 use super::connect::probes::Probes;
-use super::inspect::profile::Profile;
+use super::declare::declarer::{Declarer, Session};
+use super::delay::WayBuilder;
+use super::inspect::profile::{Inspected, Profile};
+use super::message::short;
 use super::publish::publisher::{Publisher, Target};
-use super::inspect::priorities::Inspected;
-use super::restore::Restorer;
+use super::restore::{Restorer, log_notices};
+use super::rules::Depth;
 use super::rules::declaration::Declaration;
 use super::rules::priority_guard::PriorityGuard;
 use super::rules::risks::RiskLog;
-use super::rules::{Counter, Depth, count_reliably};
-use crate::clock::{Clock, SystemClock, within};
+use crate::clock::{SystemClock, within};
+use crate::drivers::shared::connecting::dialer::{Dialer, log_events};
+use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 
-
-
 /// The time limit for one command, including the time to connect.
-pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 
 /// The parts that all sources of a broker share.
 pub(super) struct Client {
-    pub(super) consuming: Arc<Connection>,
-    pub(super) probes: Probes,
-    pub(super) publisher: Publisher,
-    pub(super) declarer: Arc<Declarer>,
-    pub(super) restorer: Arc<Restorer>,
-    pub(super) restorer_task: AbortOnDropHandle<()>,
+    consuming: Arc<Connection>,
+    probes: Probes,
+    publisher: Publisher,
+    declarer: Arc<Declarer>,
+    restorer: Arc<Restorer>,
+    restorer_task: AbortOnDropHandle<()>,
     /// The existing queues with other settings that `create_queue` has accepted. The broker logs each step of an
     /// inspection, so their sources start from these results.
-    pub(super) accepted: Mutex<HashMap<String, Profile>>,
+    accepted: Mutex<HashMap<String, Profile>>,
     /// The last queue that was inspected, unless it has the settings of windlass.
-    pub(super) last_foreign: Mutex<Option<Declaration>>,
-    pub(super) risks: RiskLog,
+    last_foreign: Mutex<Option<Declaration>>,
+    risks: RiskLog,
     /// True from the warning of one source about an outage, until any source has a channel again.
-    pub(super) has_logged_outage: AtomicBool,
-    pub(super) ways: Arc<WayBuilder>,
-    pub(super) ways_task: AbortOnDropHandle<()>,
-    pub(super) priorities: PriorityGuard<Inspected>,
+    has_logged_outage: AtomicBool,
+    ways: Arc<WayBuilder>,
+    ways_task: AbortOnDropHandle<()>,
+    priorities: PriorityGuard<Inspected>,
 }
 
 impl Client {
-    pub(super) fn virtual_host(&self) -> String {
-        self.consuming
-            .current()
-            .map_or_else(|| "/".into(), |open| open.connection.status().vhost().to_string())
+    /// Opens the consuming connection, and starts the background tasks. The other connections open when they are needed.
+    ///
+    /// `finish` is the task that completes the declaration of wait queues. It must not keep the client alive.
+    pub(super) async fn connect<F: Future<Output = ()> + Send + 'static>(
+        endpoint: &Endpoint,
+        config: GetConfig,
+        finish: impl FnOnce(Arc<WayBuilder>, Weak<Self>) -> F,
+    ) -> Result<Arc<Self>> {
+        let dialer = Dialer::new(endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
+        let [consuming, publishing, bulk] =
+            ["consume", "publish", "bulk"].map(|purpose| Connection::new(&dialer, &config, purpose, None));
+        let channel = dialer.start(|| consuming.channel()).await?;
+        let _ = channel.close(200, "".into()).await;
+        publishing.set_publish_timeout(consuming.publish_timeout());
+        let consuming = Arc::new(consuming);
+        let silent = Dialer::silent(endpoint);
+        let declarer =
+            Arc::new(Declarer::new(Arc::clone(&consuming), Arc::clone(&silent), Arc::clone(&config)));
+        let priorities = PriorityGuard::new(Arc::clone(&dialer));
+        let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
+        let ways = Arc::<WayBuilder>::default();
+        Ok(Arc::new_cyclic(|client| Client {
+            consuming,
+            probes: Probes::new(silent, config),
+            publisher: Publisher::new(publishing, bulk, Arc::clone(&restorer)),
+            restorer_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())),
+            ways_task: AbortOnDropHandle::new(tokio::spawn(finish(Arc::clone(&ways), client.clone()))),
+            declarer,
+            restorer,
+            accepted: Mutex::default(),
+            last_foreign: Mutex::default(),
+            risks: Default::default(),
+            has_logged_outage: false.into(),
+            ways,
+            priorities,
+        }))
+    }
+
+    /// Stops the background tasks, and closes all connections.
+    pub(super) async fn close(&self) {
+        self.restorer_task.abort();
+        self.ways_task.abort();
+        futures::join!(self.consuming.close(), self.probes.close(), self.publisher.close());
+    }
+
+    pub(super) fn consuming(&self) -> &Connection {
+        &self.consuming
+    }
+
+    pub(super) fn probes(&self) -> &Probes {
+        &self.probes
+    }
+
+    pub(super) fn publisher(&self) -> &Publisher {
+        &self.publisher
+    }
+
+    pub(super) fn restorer(&self) -> &Arc<Restorer> {
+        &self.restorer
+    }
+
+    pub(super) fn risks(&self) -> &RiskLog {
+        &self.risks
+    }
+
+    pub(super) fn ways(&self) -> &WayBuilder {
+        &self.ways
+    }
+
+    pub(super) fn priorities(&self) -> &PriorityGuard<Inspected> {
+        &self.priorities
+    }
+
+    /// Begins a series of declarations.
+    pub(super) fn session(&self, operation: &'static str) -> Session<'_> {
+        self.declarer.session(operation, COMMAND_LIMIT)
+    }
+
+    /// Returns true for a queue of this program's topology.
+    pub(super) fn has_declared(&self, queue: &str) -> bool {
+        self.restorer.with_record(|record| record.queue(queue).is_some())
+    }
+
+    pub(super) async fn has_exchange(&self, operation: &'static str, name: &str) -> Result<bool> {
+        // A name that is too long for AMQP cannot exist.
+        let Ok(name) = short("the name", name) else { return Ok(false) };
+        let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
+        let find = async |channel: &Channel| {
+            channel.exchange_declare(name, ExchangeKind::Headers, options, Default::default()).await
+        };
+        match self.on_channel(operation, find).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => Ok(false),
+            found => found.map(|()| true),
+        }
+    }
+
+    /// Returns true only for the first source that asks during an outage, so that one outage logs one warning.
+    pub(super) fn claim_outage_warning(&self) -> bool {
+        !self.has_logged_outage.swap(true, Ordering::Relaxed)
+    }
+
+    /// Notes that a source has a channel again, so that the next outage gets its own warning.
+    pub(super) fn end_outage(&self) {
+        self.has_logged_outage.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn last_foreign(&self) -> MutexGuard<'_, Option<Declaration>> {
+        self.last_foreign.lock()
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
@@ -72,9 +178,7 @@ impl Client {
 
     /// Counts the waiting messages. Asks again if the queue is slow.
     pub(super) async fn count(&self, operation: &'static str, queue: &str) -> Result<Depth> {
-        let ask = async |channel: &Channel| {
-            Ok(count_reliably(&mut ChannelCounter { channel, operation }, operation, queue).await)
-        };
+        let ask = async |channel: &Channel| Ok(reliable_count(channel, operation, queue).await);
         self.on_channel(operation, ask)
             .await
             .flatten()
@@ -122,57 +226,4 @@ impl Client {
         let done = within(&SystemClock, COMMAND_LIMIT, work).await;
         done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
     }
-}
-
-pub(super) fn count_of(found: &Queue) -> Depth {
-    Depth { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 }
-}
-
-struct ChannelCounter<'a> {
-    channel: &'a Channel,
-    operation: &'static str,
-}
-
-impl Counter for ChannelCounter<'_> {
-    async fn ask(&mut self, queue: &str) -> Result<Depth> {
-        let found = self.channel.run(count(self.channel, queue)).await;
-        let found = found.map_err(|error| classify(self.operation, &error))?;
-        Ok(count_of(&found))
-    }
-
-    async fn round_trip(&mut self) -> Result<Duration> {
-        let start = SystemClock.now();
-        let reply = self.channel.run(self.channel.basic_qos(1, BasicQosOptions::default())).await;
-        reply.map_err(|error| classify(self.operation, &error))?;
-        Ok(SystemClock.now() - start)
-    }
-}
-
-/// Returns the numbers of waiting messages and of consumers.
-pub(super) async fn count(channel: &Channel, queue: &str) -> lapin::Result<Queue> {
-    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-    channel.queue_declare(queue.into(), options, FieldTable::default()).await
-}
-
-/// Waits until the numbers of a queue show the effect of settlements, which have no reply. Returns `None` after `limit`,
-/// or if the channel is closed.
-pub(super) async fn count_until(
-    channel: &Channel,
-    queue: &str,
-    limit: Duration,
-    is_done: impl Fn(&Queue) -> bool,
-) -> Option<Queue> {
-    let done = async {
-        let mut pause = Duration::from_millis(1);
-        loop {
-            let start = SystemClock.now();
-            let found = count(channel, queue).await.ok()?;
-            if is_done(&found) && count_of(&found).is_certain(SystemClock.now() - start) {
-                return Some(found);
-            }
-            SystemClock.sleep(pause).await;
-            pause += pause / 4;
-        }
-    };
-    within(&SystemClock, limit, done).await?
 }

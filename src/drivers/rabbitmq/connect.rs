@@ -3,10 +3,19 @@
 pub(super) mod channel;
 pub(super) mod config;
 pub(super) mod connection;
+pub(super) mod count;
+pub(super) mod difference;
 pub(super) mod errors;
 pub(super) mod frame_repair;
 pub(super) mod login;
 mod peer;
-mod renewal;
 pub(super) mod probes;
-pub(super) mod difference;
+mod renewal;
+
+use std::time::Duration;
+
+/// The timeout for one reply from the broker. The heartbeat notices only a broker that is silent altogether.
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// The timeout for each step of closing a connection.
+pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);

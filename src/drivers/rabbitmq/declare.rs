@@ -1,5 +1,5 @@
 //! Creates and deletes exchanges, queues and bindings over AMQP 0-9-1.
 
-mod topology;
 pub(super) mod declarer;
 mod object;
+mod topology;

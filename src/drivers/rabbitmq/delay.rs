@@ -19,15 +19,14 @@ use std::time::{Duration, SystemTime};
 
 pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, Sender, WayBuilder};
 use self::delays::Delay;
-use super::rules::LONGEST_NAME;
-use crate::clock::{Clock, SystemClock};
-use crate::codec::queue::is_dead_letter_queue;
-use crate::message::{HeaderValue, Headers, Message};
-use crate::source::DeadLetter;
+use super::facts::LONGEST_NAME;
 use crate::broker::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE};
 use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+use crate::clock::{Clock, SystemClock};
+use crate::codec::queue::is_dead_letter_queue;
 use crate::drivers::rabbitmq::restore::Object;
-pub(crate) use super::rules::rabbitmqctl::permission_refused;
+use crate::message::{HeaderValue, Headers, Message};
+use crate::source::DeadLetter;
 
 /// The header with the first wait queue. With the delay of a wait queue as a suffix, it has the next one.
 const NEXT: &str = "windlass-wait";
@@ -46,11 +45,14 @@ const CLOCK_SKEW: Duration = Duration::from_millis(100);
 const ENTRANCE: &str = "in";
 const BACK: &str = "back";
 
+/// A temporary wait queue is deleted after its delay and this time, in milliseconds.
+const UNUSED: u64 = 60_000;
+
 /// A group of wait queues. A message stays in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
     Usual,
-    /// See [`Group::for_message`].
+    /// For messages with a high priority before RabbitMQ 4.3, which would hold the others back in a shared wait queue.
     HighPriority,
     /// For a queue that ends with the connection of this number. The broker deletes them some time after their last use.
     /// They have no exchanges, so a message keeps its route only in its headers.
@@ -59,25 +61,6 @@ pub(crate) enum Group {
 
 impl Group {
     const LASTING: [Self; 2] = [Self::Usual, Self::HighPriority];
-
-    /// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
-    /// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
-    /// from RabbitMQ 3, so that follows the same rule.
-    #[cfg(feature = "rabbitmq")]
-    pub(crate) fn for_message(
-        message: &Message,
-        version: Option<super::rules::declaration::Version>,
-    ) -> Self {
-        use super::facts::priorities::Levels;
-
-        if Levels::TwoLevelQuorum.level_of(super::rules::published_priority(message)) > 0
-            && version < Some([4, 3, 0])
-        {
-            Self::HighPriority
-        } else {
-            Self::Usual
-        }
-    }
 
     /// Returns the name of a wait queue or an exchange of `queue`.
     fn name(self, queue: &str, label: impl std::fmt::Display) -> String {
@@ -180,6 +163,81 @@ impl<'a> Way<'a> {
     fn back(&self) -> String {
         Group::Usual.name(self.queue, BACK)
     }
+
+    /// Returns the parts in the order of their declaration. A missing queue fails the first, and so gets no wait queues.
+    fn parts(&self) -> impl Iterator<Item = Part> {
+        let group = self.group;
+        let first = if self.is_temporary() { Part::Destination } else { Part::Back };
+        let queues = self.delays.iter().map(move |&delay| Part::Queue(group, delay));
+        let links = self.delays.array_windows().map(move |&[from, to]| Part::Link { group, from, to });
+        [first].into_iter().chain(queues).chain(links)
+    }
+
+    /// Returns the objects of a part, in the order of their declaration.
+    pub(super) fn objects(&self, part: Part) -> Vec<Object> {
+        match part {
+            Part::Destination => Vec::new(),
+            Part::Back => {
+                vec![Object::Exchange(strict(ExchangeSpec::fanout(self.back()))), self.back_binding()]
+            }
+            Part::Queue(Group::Temporary(_), delay) => vec![Object::Queue(self.temporary_queue(delay))],
+            Part::Queue(_, delay) => {
+                let exit = ExchangeSpec::headers(self.name(delay)).internal(true);
+                vec![
+                    // The exchanges come first, because `delete_queue` and the tools find a wait queue by them.
+                    Object::Exchange(strict(ExchangeSpec::headers(self.name(ENTRANCE)))),
+                    Object::Exchange(exit.alternate_exchange(self.back())),
+                    Object::Queue(self.lasting_queue(delay)),
+                    self.link(None, delay),
+                ]
+            }
+            Part::Link { from, to, .. } => vec![self.link(Some(from), to)],
+        }
+    }
+
+    fn back_binding(&self) -> Object {
+        Object::Binding(BindingSpec::queue(self.queue, self.back(), ""))
+    }
+
+    fn format_7_back(&self) -> String {
+        Group::Usual.format_7_name(self.queue, BACK)
+    }
+
+    /// Returns the objects through which the wait queues of stored format 7 reach the queue.
+    fn format_7_back_objects(&self) -> [Object; 2] {
+        let name = self.format_7_back();
+        [
+            Object::Exchange(strict(ExchangeSpec::fanout(&name)).auto_delete(true)),
+            Object::Binding(BindingSpec::queue(self.queue, name, "")),
+        ]
+    }
+
+    fn name(&self, label: impl std::fmt::Display) -> String {
+        self.group.name(self.queue, label)
+    }
+
+    /// It has no consumers, so it needs no delivery limit.
+    fn lasting_queue(&self, delay: Delay) -> QueueSpec {
+        let queue = QueueSpec::quorum(self.name(delay))
+            .argument("x-message-ttl", delay.millis as i64)
+            .argument(DEAD_LETTER_EXCHANGE, self.name(delay));
+        AT_LEAST_ONCE.into_iter().fold(queue, |queue, (name, value)| queue.argument(name, value))
+    }
+
+    /// A quorum queue would not count a declaration as a use, and an exchange would stay behind.
+    fn temporary_queue(&self, delay: Delay) -> QueueSpec {
+        QueueSpec::classic(self.name(delay))
+            .argument("x-expires", (delay.millis + UNUSED) as i64)
+            .argument("x-message-ttl", delay.millis as i64)
+            .dead_letter_exchange("")
+            .dead_letter_routing_key(self.queue)
+    }
+
+    fn link(&self, from: Option<Delay>, to: Delay) -> Object {
+        let exchange = from.map_or_else(|| self.name(ENTRANCE), |from| self.name(from));
+        let binding = BindingSpec::queue(self.name(to), exchange, "");
+        Object::Binding(binding.argument("x-match", "all").argument(header_after(from), to.to_string()))
+    }
 }
 
 /// The names that a group of wait queues can have.
@@ -271,17 +329,6 @@ fn split_name(name: &str) -> Option<(&str, &str)> {
     Some((queue, rest.split_once('.').map_or(rest, |(_group, label)| label)))
 }
 
-
-// JOINED: The exchanges, queues and bindings of a way.
-// JOINED:
-// JOINED: Their settings are a stored format: the broker refuses a process that declares one with other arguments.
-// JOINED:
-// JOINED: No exchange of a way is auto-delete. If one is deleted while it is being bound, RabbitMQ 4.3.6 to 4.3.8 store a record with which the
-// JOINED: virtual host cannot start: <https://github.com/rabbitmq/rabbitmq-server/issues/18393>.
-
-/// A temporary wait queue is deleted after its delay and this time, in milliseconds.
-const UNUSED: u64 = 60_000;
-
 /// The objects that are declared together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Part {
@@ -306,83 +353,6 @@ impl Part {
             // No publish shows that these are missing.
             Self::Destination | Self::Back | Self::Link { .. } => Duration::from_secs(60),
         }
-    }
-}
-
-impl Way<'_> {
-    /// Returns the parts in the order of their declaration. A missing queue fails the first, and so gets no wait queues.
-    fn parts(&self) -> impl Iterator<Item = Part> {
-        let group = self.group;
-        let first = if self.is_temporary() { Part::Destination } else { Part::Back };
-        let queues = self.delays.iter().map(move |&delay| Part::Queue(group, delay));
-        let links = self.delays.array_windows().map(move |&[from, to]| Part::Link { group, from, to });
-        [first].into_iter().chain(queues).chain(links)
-    }
-
-    /// Returns the objects of a part, in the order of their declaration.
-    pub(super) fn objects(&self, part: Part) -> Vec<Object> {
-        match part {
-            Part::Destination => Vec::new(),
-            Part::Back => {
-                vec![Object::Exchange(strict(ExchangeSpec::fanout(self.back()))), self.back_binding()]
-            }
-            Part::Queue(Group::Temporary(_), delay) => vec![Object::Queue(self.temporary_queue(delay))],
-            Part::Queue(_, delay) => {
-                let exit = ExchangeSpec::headers(self.name(delay)).internal(true);
-                vec![
-                    // The exchanges come first, because `delete_queue` and the tools find a wait queue by them.
-                    Object::Exchange(strict(ExchangeSpec::headers(self.name(ENTRANCE)))),
-                    Object::Exchange(exit.alternate_exchange(self.back())),
-                    Object::Queue(self.lasting_queue(delay)),
-                    self.link(None, delay),
-                ]
-            }
-            Part::Link { from, to, .. } => vec![self.link(Some(from), to)],
-        }
-    }
-
-    fn back_binding(&self) -> Object {
-        Object::Binding(BindingSpec::queue(self.queue, self.back(), ""))
-    }
-
-    fn format_7_back(&self) -> String {
-        Group::Usual.format_7_name(self.queue, BACK)
-    }
-
-    /// Returns the objects through which the wait queues of stored format 7 reach the queue.
-    fn format_7_back_objects(&self) -> [Object; 2] {
-        let name = self.format_7_back();
-        [
-            Object::Exchange(strict(ExchangeSpec::fanout(&name)).auto_delete(true)),
-            Object::Binding(BindingSpec::queue(self.queue, name, "")),
-        ]
-    }
-
-    fn name(&self, label: impl std::fmt::Display) -> String {
-        self.group.name(self.queue, label)
-    }
-
-    /// It has no consumers, so it needs no delivery limit.
-    fn lasting_queue(&self, delay: Delay) -> QueueSpec {
-        let queue = QueueSpec::quorum(self.name(delay))
-            .argument("x-message-ttl", delay.millis as i64)
-            .argument(DEAD_LETTER_EXCHANGE, self.name(delay));
-        AT_LEAST_ONCE.into_iter().fold(queue, |queue, (name, value)| queue.argument(name, value))
-    }
-
-    /// A quorum queue would not count a declaration as a use, and an exchange would stay behind.
-    fn temporary_queue(&self, delay: Delay) -> QueueSpec {
-        QueueSpec::classic(self.name(delay))
-            .argument("x-expires", (delay.millis + UNUSED) as i64)
-            .argument("x-message-ttl", delay.millis as i64)
-            .dead_letter_exchange("")
-            .dead_letter_routing_key(self.queue)
-    }
-
-    fn link(&self, from: Option<Delay>, to: Delay) -> Object {
-        let exchange = from.map_or_else(|| self.name(ENTRANCE), |from| self.name(from));
-        let binding = BindingSpec::queue(self.name(to), exchange, "");
-        Object::Binding(binding.argument("x-match", "all").argument(header_after(from), to.to_string()))
     }
 }
 
@@ -439,5 +409,3 @@ mod tests {
         assert_eq!(["q.wait.failing", "q.wait.s", "q.wait.1s.dlq", "q"].map(destination_of), [None; 4]);
     }
 }
-
-

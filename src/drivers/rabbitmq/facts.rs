@@ -13,6 +13,10 @@ use crate::source::Cause;
 /// The longest name in bytes that is not ASCII, over AMQP 0-9-1.
 const LONGEST_UNICODE: usize = 100;
 
+/// The longest name of an exchange or a queue, in bytes.
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(super) const LONGEST_NAME: usize = 255;
+
 const LONGEST_KEY: usize = 255;
 
 /// RabbitMQ closes the channel of a message with a longer `expiration`.

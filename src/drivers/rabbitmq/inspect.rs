@@ -2,5 +2,6 @@
 
 pub(super) mod checks;
 mod keyed;
+mod priorities;
 pub(super) mod profile;
-pub(super) mod priorities;
+mod wait_queues;

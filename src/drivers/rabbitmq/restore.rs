@@ -26,27 +26,27 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 
-use self::backlog::{Failure, Backlog};
-use self::object::{Node, Scope, Object};
-use self::protocol::{Log, Notice, Declared, Via, Requests};
+use self::backlog::{Backlog, Failure};
+use self::object::{Node, Scope};
+use self::protocol::Log;
 use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::taken;
 use crate::drivers::shared::connecting::dialer::Dialer;
-use crate::error::{ErrorKind, Result, Error};
-use self::record::Record;
+use crate::error::{Error, ErrorKind, Result};
 
-
-
-pub(crate) use self::protocol::{Notice, log_notices};
 pub(crate) use self::object::Object;
 pub(crate) use self::protocol::{Declared, Protocol, Requests, Via};
+pub(crate) use self::protocol::{Notice, log_notices};
 pub(crate) use self::record::Record;
 
 /// The pauses between the attempts of the task.
 const PAUSES: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(3)).with_jitter(0.0);
+
+/// The most objects in a batch. A caller who arrives during a batch has to wait for its end.
+const BATCH_SIZE: usize = 128;
 
 pub(crate) struct Restorer {
     protocol: Arc<dyn Protocol>,
@@ -322,223 +322,7 @@ impl Restorer {
         }
         Ok(())
     }
-}
 
-/// Counts a source for its queue, until it is dropped.
-pub(crate) struct Registration {
-    restorer: Arc<Restorer>,
-    queue: String,
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        let mut state = self.restorer.state();
-        if let Some(count @ 2..) = state.sources.get_mut(&self.queue) {
-            *count -= 1;
-        } else {
-            state.note_last_source_closed(&self.queue);
-        }
-    }
-}
-
-// JOINED: Plans the work that follows a lost connection, and reports its results.
-
-#[derive(Default)]
-struct State {
-    record: Record,
-    backlog: Backlog,
-    /// The scopes of the callers who wait for the backlog. A caller who leaves drops its scope.
-    awaited: Vec<Weak<Scope>>,
-    /// The number of open sources for each queue that has any.
-    sources: HashMap<String, usize>,
-    /// The queues of `create_queue` and `bind` that nobody has looked for since a connection was lost.
-    unverified: BTreeSet<String>,
-    /// The number of lost connections that the backlog accounts for.
-    losses: u64,
-}
-
-impl State {
-    fn note_losses(&mut self, losses: u64) {
-        if losses == self.losses {
-            return;
-        }
-        self.losses = losses;
-        self.backlog.add(self.record.for_reconnect());
-        for queue in Vec::from_iter(self.sources.keys().cloned()) {
-            self.doubt(&queue);
-        }
-    }
-
-    /// Notes that the broker may have lost the queue of an open source.
-    fn doubt(&mut self, queue: &str) {
-        if self.sources.contains_key(queue) && !self.record.calls.for_queue(queue).is_empty() {
-            self.unverified.insert(queue.to_owned());
-        }
-    }
-
-    fn restore(&mut self, destination: Destination) {
-        self.backlog.add(self.record.for_destinations(vec![destination]));
-    }
-
-    fn is_idle(&self) -> bool {
-        self.backlog.due().is_empty() && self.backlog.failed().is_empty() && self.unverified.is_empty()
-    }
-
-    fn forget_queue(&mut self, queue: &str) {
-        self.backlog.remove(|object| object.queue() == Some(queue));
-        self.stop_using(|record| record.forget_queue(queue));
-    }
-
-    fn forget_binding(&mut self, binding: &BindingSpec) {
-        self.backlog.remove(|object| matches!(object, Object::Binding(other) if other == binding));
-        self.stop_using(|record| record.forget_binding(binding));
-    }
-
-    fn note_last_source_closed(&mut self, queue: &str) {
-        self.sources.remove(queue);
-        self.unverified.remove(queue);
-        self.stop_using(|record| record.abandon(queue));
-    }
-
-    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller needs it.
-    fn stop_using(&mut self, change: impl FnOnce(&mut Record)) {
-        let has_backlog = self.backlog.objects().next().is_some();
-        let before =
-            has_backlog.then(|| Vec::from_iter(self.record.abandoned().into_iter().map(Destination::from)));
-        change(&mut self.record);
-        if let Some(before) = before {
-            let abandoned = &self.record.abandoned() - &before.iter().map(Node::from).collect();
-            self.backlog.remove(|object| abandoned.contains(&object.node()));
-        }
-        self.record.forget_oldest();
-    }
-
-    /// Returns the error of an exchange or a binding through which messages should reach this queue.
-    fn broken_route_to(&self, queue: &str) -> Option<&Error> {
-        let failed = self.backlog.failed().iter().filter(|failure| is_reported(&failure.error));
-        let mut routes = failed.filter(|failure| !matches!(failure.object, Object::Queue(_))).peekable();
-        routes.peek()?;
-        let upstream = self.record.upstream_of(queue);
-        routes.find(|failure| upstream.contains(&failure.object.node())).map(|failure| &failure.error)
-    }
-
-    fn connection_for(&self, object: &Object) -> Via {
-        let is_exclusive = match object {
-            Object::Queue(queue) => queue.exclusive,
-            _ => object.queue().is_some_and(|queue| self.record.is_exclusive(queue)),
-        };
-        if is_exclusive { Via::Consuming } else { Via::Separate }
-    }
-
-    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program by now.
-    fn fail_if_blocked(&mut self, object: &Object, log: Log) -> bool {
-        let queue = object.queue().filter(|queue| object.is_binding() && self.record.is_exclusive(queue));
-        let Some(error) = queue.and_then(|queue| self.backlog.error_of(Node::Queue(queue))) else {
-            return false;
-        };
-        self.finish(object, Declared::Failed(error), log);
-        true
-    }
-
-    /// Notes the result of a repeated declaration. Logs each new cause of a failure, and the end of a failure.
-    fn finish(&mut self, object: &Object, declared: Declared, log: Log) {
-        let has_other_type = matches!(declared, Declared::OtherType(_));
-        let error = match declared {
-            Declared::Done => return self.succeed(object, log),
-            Declared::OtherType(_) if self.record.accepts_other_type(object) => {
-                return self.succeed(object, log);
-            }
-            Declared::Conflict(_) if self.record.accepts_other_settings(object) => {
-                return self.succeed(object, log);
-            }
-            Declared::OtherType(error) | Declared::Conflict(error) | Declared::Failed(error) => error,
-        };
-        let is_new = self.backlog.failed().iter().all(|known| known.error.message() != error.message());
-        if is_new && is_reported(&error) {
-            log(Notice::Failed(&error));
-        }
-        self.backlog.finish(object, Some(Failure { object: object.clone(), error, has_other_type }));
-    }
-
-    fn succeed(&mut self, object: &Object, log: Log) {
-        let Some(earlier) = self.backlog.finish(object, None).filter(is_reported) else { return };
-        log(Notice::Restored(object));
-        // A conflict ends when someone deletes the other exchange or queue, and so all that was bound to it meanwhile.
-        if !object.is_binding() && earlier.kind() == ErrorKind::Refused {
-            self.backlog.add_failed(self.record.bindings_at(object.node()), &earlier);
-        }
-    }
-
-    /// Notes the result of a declaration during which a further connection was lost.
-    ///
-    /// The object stays due, because the loss may have undone a success, or caused a failure. A second failure counts, since
-    /// the declaration itself may be what ends the connection.
-    fn finish_outdated(&mut self, object: &Object, declared: Declared, log: Log) {
-        if matches!(declared, Declared::Done) {
-            return;
-        }
-        let is_first_failure = !self.backlog.has_failed(object);
-        self.finish(object, declared, log);
-        if is_first_failure {
-            self.backlog.add(vec![object.clone()]);
-        }
-    }
-}
-
-/// The broker keeps the exclusive queues of a lost connection for a while. Their sources report that themselves.
-fn is_reported(error: &Error) -> bool {
-    error.kind() != ErrorKind::AlreadyClaimed
-}
-
-
-
-
-// JOINED: Chooses the declarations that share the next round trip.
-
-/// The most objects in a batch. A caller who arrives during a batch has to wait for its end.
-const BATCH_SIZE: usize = 128;
-
-/// Objects of one [stage](Object::stage) for one connection, in their order.
-struct Batch {
-    via: Via,
-    objects: Vec<Object>,
-}
-
-impl State {
-    /// Returns the next objects of the caller with the smallest scope, so that a large topology cannot hold up a small one.
-    /// The next objects of further callers join them as long as they fit entirely.
-    fn next_batch(&self) -> Option<Batch> {
-        let mut scopes = Vec::from_iter(self.awaited.iter().filter_map(Weak::upgrade));
-        scopes.sort_by_key(|scope| scope.size());
-        let due = self.backlog.due();
-        // After a loss of data, callers also wait for objects outside of their scopes.
-        let first = scopes.iter().find_map(|scope| due.iter().find(|object| scope.contains(object)));
-        let first = first.or(due.front())?;
-        let (stage, via) = (first.stage(), self.connection_for(first));
-
-        let mut chosen = BTreeSet::new();
-        for scope in scopes.iter().map(|scope| &**scope).chain([&Scope::All]) {
-            let own = due.iter().enumerate().filter(|(_, object)| scope.contains(object));
-            // A scope that is at an earlier stage has to finish that first.
-            let ready = own.take_while(|(_, object)| object.stage() == stage);
-            let fitting = ready.filter(|(_, object)| self.connection_for(object) == via);
-            let places = fitting.map(|(place, _)| place).filter(|place| !chosen.contains(place));
-            let places = Vec::from_iter(places.take(BATCH_SIZE));
-            if chosen.len() + places.len() > BATCH_SIZE {
-                break;
-            }
-            chosen.extend(places);
-        }
-        Some(Batch { via, objects: chosen.into_iter().map(|place| due[place].clone()).collect() })
-    }
-}
-
-
-
-
-// JOINED: Declares a batch again, and first looks up what the broker has lost.
-
-impl Restorer {
     /// Declares the first objects of a batch, and notes their results. Fails only if the broker is not reached.
     async fn repeat(&self, requests: &mut dyn Requests, batch: Batch) -> Result<()> {
         let Batch { via, mut objects } = batch;
@@ -699,6 +483,203 @@ impl Restorer {
     }
 }
 
+/// Counts a source for its queue, until it is dropped.
+pub(crate) struct Registration {
+    restorer: Arc<Restorer>,
+    queue: String,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut state = self.restorer.state();
+        if let Some(count @ 2..) = state.sources.get_mut(&self.queue) {
+            *count -= 1;
+        } else {
+            state.note_last_source_closed(&self.queue);
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    record: Record,
+    backlog: Backlog,
+    /// The scopes of the callers who wait for the backlog. A caller who leaves drops its scope.
+    awaited: Vec<Weak<Scope>>,
+    /// The number of open sources for each queue that has any.
+    sources: HashMap<String, usize>,
+    /// The queues of `create_queue` and `bind` that nobody has looked for since a connection was lost.
+    unverified: BTreeSet<String>,
+    /// The number of lost connections that the backlog accounts for.
+    losses: u64,
+}
+
+impl State {
+    fn note_losses(&mut self, losses: u64) {
+        if losses == self.losses {
+            return;
+        }
+        self.losses = losses;
+        self.backlog.add(self.record.for_reconnect());
+        for queue in Vec::from_iter(self.sources.keys().cloned()) {
+            self.doubt(&queue);
+        }
+    }
+
+    /// Notes that the broker may have lost the queue of an open source.
+    fn doubt(&mut self, queue: &str) {
+        if self.sources.contains_key(queue) && !self.record.calls.for_queue(queue).is_empty() {
+            self.unverified.insert(queue.to_owned());
+        }
+    }
+
+    fn restore(&mut self, destination: Destination) {
+        self.backlog.add(self.record.for_destinations(vec![destination]));
+    }
+
+    fn is_idle(&self) -> bool {
+        self.backlog.due().is_empty() && self.backlog.failed().is_empty() && self.unverified.is_empty()
+    }
+
+    fn forget_queue(&mut self, queue: &str) {
+        self.backlog.remove(|object| object.queue() == Some(queue));
+        self.stop_using(|record| record.forget_queue(queue));
+    }
+
+    fn forget_binding(&mut self, binding: &BindingSpec) {
+        self.backlog.remove(|object| matches!(object, Object::Binding(other) if other == binding));
+        self.stop_using(|record| record.forget_binding(binding));
+    }
+
+    fn note_last_source_closed(&mut self, queue: &str) {
+        self.sources.remove(queue);
+        self.unverified.remove(queue);
+        self.stop_using(|record| record.abandon(queue));
+    }
+
+    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller needs it.
+    fn stop_using(&mut self, change: impl FnOnce(&mut Record)) {
+        let has_backlog = self.backlog.objects().next().is_some();
+        let before =
+            has_backlog.then(|| Vec::from_iter(self.record.abandoned().into_iter().map(Destination::from)));
+        change(&mut self.record);
+        if let Some(before) = before {
+            let abandoned = &self.record.abandoned() - &before.iter().map(Node::from).collect();
+            self.backlog.remove(|object| abandoned.contains(&object.node()));
+        }
+        self.record.forget_oldest();
+    }
+
+    /// Returns the error of an exchange or a binding through which messages should reach this queue.
+    fn broken_route_to(&self, queue: &str) -> Option<&Error> {
+        let failed = self.backlog.failed().iter().filter(|failure| is_reported(&failure.error));
+        let mut routes = failed.filter(|failure| !matches!(failure.object, Object::Queue(_))).peekable();
+        routes.peek()?;
+        let upstream = self.record.upstream_of(queue);
+        routes.find(|failure| upstream.contains(&failure.object.node())).map(|failure| &failure.error)
+    }
+
+    fn connection_for(&self, object: &Object) -> Via {
+        let is_exclusive = match object {
+            Object::Queue(queue) => queue.exclusive,
+            _ => object.queue().is_some_and(|queue| self.record.is_exclusive(queue)),
+        };
+        if is_exclusive { Via::Consuming } else { Via::Separate }
+    }
+
+    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program by now.
+    fn fail_if_blocked(&mut self, object: &Object, log: Log) -> bool {
+        let queue = object.queue().filter(|queue| object.is_binding() && self.record.is_exclusive(queue));
+        let Some(error) = queue.and_then(|queue| self.backlog.error_of(Node::Queue(queue))) else {
+            return false;
+        };
+        self.finish(object, Declared::Failed(error), log);
+        true
+    }
+
+    /// Notes the result of a repeated declaration. Logs each new cause of a failure, and the end of a failure.
+    fn finish(&mut self, object: &Object, declared: Declared, log: Log) {
+        let has_other_type = matches!(declared, Declared::OtherType(_));
+        let error = match declared {
+            Declared::Done => return self.succeed(object, log),
+            Declared::OtherType(_) if self.record.accepts_other_type(object) => {
+                return self.succeed(object, log);
+            }
+            Declared::Conflict(_) if self.record.accepts_other_settings(object) => {
+                return self.succeed(object, log);
+            }
+            Declared::OtherType(error) | Declared::Conflict(error) | Declared::Failed(error) => error,
+        };
+        let is_new = self.backlog.failed().iter().all(|known| known.error.message() != error.message());
+        if is_new && is_reported(&error) {
+            log(Notice::Failed(&error));
+        }
+        self.backlog.finish(object, Some(Failure { object: object.clone(), error, has_other_type }));
+    }
+
+    fn succeed(&mut self, object: &Object, log: Log) {
+        let Some(earlier) = self.backlog.finish(object, None).filter(is_reported) else { return };
+        log(Notice::Restored(object));
+        // A conflict ends when someone deletes the other exchange or queue, and so all that was bound to it meanwhile.
+        if !object.is_binding() && earlier.kind() == ErrorKind::Refused {
+            self.backlog.add_failed(self.record.bindings_at(object.node()), &earlier);
+        }
+    }
+
+    /// Notes the result of a declaration during which a further connection was lost.
+    ///
+    /// The object stays due, because the loss may have undone a success, or caused a failure. A second failure counts, since
+    /// the declaration itself may be what ends the connection.
+    fn finish_outdated(&mut self, object: &Object, declared: Declared, log: Log) {
+        if matches!(declared, Declared::Done) {
+            return;
+        }
+        let is_first_failure = !self.backlog.has_failed(object);
+        self.finish(object, declared, log);
+        if is_first_failure {
+            self.backlog.add(vec![object.clone()]);
+        }
+    }
+
+    /// Returns the next objects of the caller with the smallest scope, so that a large topology cannot hold up a small one.
+    /// The next objects of further callers join them as long as they fit entirely.
+    fn next_batch(&self) -> Option<Batch> {
+        let mut scopes = Vec::from_iter(self.awaited.iter().filter_map(Weak::upgrade));
+        scopes.sort_by_key(|scope| scope.size());
+        let due = self.backlog.due();
+        // After a loss of data, callers also wait for objects outside of their scopes.
+        let first = scopes.iter().find_map(|scope| due.iter().find(|object| scope.contains(object)));
+        let first = first.or(due.front())?;
+        let (stage, via) = (first.stage(), self.connection_for(first));
+
+        let mut chosen = BTreeSet::new();
+        for scope in scopes.iter().map(|scope| &**scope).chain([&Scope::All]) {
+            let own = due.iter().enumerate().filter(|(_, object)| scope.contains(object));
+            // A scope that is at an earlier stage has to finish that first.
+            let ready = own.take_while(|(_, object)| object.stage() == stage);
+            let fitting = ready.filter(|(_, object)| self.connection_for(object) == via);
+            let places = fitting.map(|(place, _)| place).filter(|place| !chosen.contains(place));
+            let places = Vec::from_iter(places.take(BATCH_SIZE));
+            if chosen.len() + places.len() > BATCH_SIZE {
+                break;
+            }
+            chosen.extend(places);
+        }
+        Some(Batch { via, objects: chosen.into_iter().map(|place| due[place].clone()).collect() })
+    }
+}
+
+/// The broker keeps the exclusive queues of a lost connection for a while. Their sources report that themselves.
+fn is_reported(error: &Error) -> bool {
+    error.kind() != ErrorKind::AlreadyClaimed
+}
+
+/// Objects of one [stage](Object::stage) for one connection, in their order.
+struct Batch {
+    via: Via,
+    objects: Vec<Object>,
+}
+
 /// Returns the queues that are known to be missing. The source or the binding of a queue reports any error about it.
 async fn missing_among(requests: &mut dyn Requests, mut queues: &[String]) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
@@ -711,6 +692,3 @@ async fn missing_among(requests: &mut dyn Requests, mut queues: &[String]) -> BT
     }
     missing
 }
-
-
-

@@ -25,15 +25,12 @@ pub(crate) use self::delivery_limit::has_exceeded_limit;
 pub(crate) use self::extent::Extent;
 pub(crate) use self::history::{Death, add_history, route_headers};
 use self::history::{EXCHANGE, ROUTING_KEY};
-use crate::codec::queue::dead_letter_queue;
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::{HeaderValue, Headers, Message};
 pub(crate) use self::properties::published_priority;
 pub(crate) use self::properties::{caveats, expiration_millis, publish_time, withheld_headers};
 pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
-
-/// The longest name of an exchange or a queue, in bytes.
-pub(super) const LONGEST_NAME: usize = 255;
+use crate::codec::queue::dead_letter_queue;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Headers, Message};
 
 /// The queue from which a message is received.
 #[derive(Clone, Copy)]

@@ -3,32 +3,43 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::{try_join_all, join_all};
-use lapin::ExchangeKind;
-use lapin::options::{ExchangeDeclareOptions, BasicAckOptions, BasicGetOptions};
+use futures::future::{join_all, try_join_all};
 use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicGetOptions};
 
-use super::delay::{Commands, DECLARE_WAIT_QUEUE, Found, Group, Sender, Way, WayBuilder, permission_refused, possible_wait_queues};
+use super::delay::{Commands, DECLARE_WAIT_QUEUE, Group, Sender, Way, WayBuilder};
+use crate::broker::backend::StorageKey;
 use crate::broker::topology::QueueSpec;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::declare::declarer::Session;
-use crate::drivers::rabbitmq::message::{short, received};
+use crate::drivers::rabbitmq::facts::priorities::Levels;
+use crate::drivers::rabbitmq::message::{received, short};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::drivers::rabbitmq::rules::declaration::Version;
+use crate::drivers::rabbitmq::rules::rabbitmqctl::permission_refused;
+use crate::drivers::rabbitmq::rules::{ReadFrom, counted_for, published_priority};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
-use crate::broker::backend::StorageKey;
-use crate::drivers::rabbitmq::rules::{ReadFrom, counted_for};
 
+const RUN_NOW: &str = "run messages now";
 
+/// The number of messages that move at once.
+const PAGE: usize = 50;
 
-
-
-/// The number of channels on which wait queues are looked up. Each missing one ends its channel.
-const LOOKUPS: usize = 8;
+/// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
+/// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
+/// from RabbitMQ 3, so that follows the same rule.
+pub(super) fn group_for(message: &Message, version: Option<Version>) -> Group {
+    if Levels::TwoLevelQuorum.level_of(published_priority(message)) > 0 && version < Some([4, 3, 0]) {
+        Group::HighPriority
+    } else {
+        Group::Usual
+    }
+}
 
 /// A message at the start of its way.
 pub(super) struct Journey<'a> {
@@ -58,22 +69,17 @@ impl<'a> Journey<'a> {
 
 impl Client {
     /// Publishes a message that joins its queue after a delay, with its routing key.
-    pub(super) async fn publish_on_way(
-        &self,
-        queue: &str,
-        message: &Message,
-        delay: Duration,
-    ) -> Result<()> {
-        let sender = Sender::Publisher(self.consuming.publish_timeout());
+    pub(super) async fn publish_on_way(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
+        let sender = Sender::Publisher(self.consuming().publish_timeout());
         let send = async |group| {
             let way = Way::new(queue, delay, group);
             let journey = Journey::new(&way, message);
-            let publish = || self.publisher.publish(journey.target(), &journey.message);
-            let sent = self.ways.send(&way, sender, self.commands(queue), publish).await;
+            let publish = || self.publisher().publish(journey.target(), &journey.message);
+            let sent = self.ways().send(&way, sender, self.commands(queue), publish).await;
             sent.map_err(|error| error.replace_context("queue", queue))
         };
         if !self.has_declared_temporary(queue) {
-            match send(Group::for_message(message, self.consuming.version())).await {
+            match send(group_for(message, self.consuming().version())).await {
                 // It ends with the connection of its owner.
                 Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {}
                 sent => return sent,
@@ -85,12 +91,12 @@ impl Client {
     /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
     pub(super) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
         if !Way::is_needed(queue, copy) {
-            return self.publisher.publish_copy(Target::Queue(queue), copy).await;
+            return self.publisher().publish_copy(Target::Queue(queue), copy).await;
         }
         let way = Way::back_to(queue);
         let journey = Journey::new(&way, copy);
-        let publish = || self.publisher.publish_copy(journey.target(), &journey.message);
-        self.ways.send(&way, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
+        let publish = || self.publisher().publish_copy(journey.target(), &journey.message);
+        self.ways().send(&way, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
     }
 
     /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
@@ -99,44 +105,7 @@ impl Client {
         let is_temporary = |queue: &QueueSpec| {
             queue.exclusive || queue.auto_delete && queue.arguments.get("x-overflow").is_none()
         };
-        self.restorer.with_record(|record| record.queue(queue).is_some_and(is_temporary))
-    }
-
-    /// Finds the wait queues of a queue by their exchanges, because another program can have a queue of such a name.
-    pub(super) async fn find_wait_queues(
-        &self,
-        operation: &'static str,
-        queue: &str,
-    ) -> Result<Found> {
-        let mut found = Found::new(queue);
-        for possible in possible_wait_queues(queue) {
-            if !self.has_exchange(operation, &possible.entrance).await? {
-                continue;
-            }
-            let mut queues = Vec::new();
-            for names in possible.queues.chunks(LOOKUPS) {
-                let answers =
-                    try_join_all(names.iter().map(|name| self.has_exchange(operation, name))).await?;
-                queues.extend(
-                    names.iter().zip(answers).filter(|(_, exists)| *exists).map(|(name, _)| name.clone()),
-                );
-            }
-            found.add(possible, queues);
-        }
-        Ok(found)
-    }
-
-    async fn has_exchange(&self, operation: &'static str, name: &str) -> Result<bool> {
-        // A name that is too long for AMQP cannot exist.
-        let Ok(name) = short("the name", name) else { return Ok(false) };
-        let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
-        let find = async |channel: &Channel| {
-            channel.exchange_declare(name, ExchangeKind::Headers, options, Default::default()).await
-        };
-        match self.on_channel(operation, find).await {
-            Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => Ok(false),
-            found => found.map(|()| true),
-        }
+        self.restorer().with_record(|record| record.queue(queue).is_some_and(is_temporary))
     }
 
     /// Returns the I/O for the ways of a queue.
@@ -164,7 +133,7 @@ pub(super) struct WayCommands<'a> {
 impl WayCommands<'_> {
     fn explain<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| match lacks_permission(&error) {
-            true => permission_refused(&self.client.virtual_host(), self.queue, error),
+            true => permission_refused(&self.client.consuming().virtual_host(), self.queue, error),
             false => error.with_context("queue", self.queue),
         })
     }
@@ -183,7 +152,7 @@ impl Locking for WayCommands<'_> {
 /// The look-ups have their own channels, because a missing object would close that of the lock.
 impl Commands for WayCommands<'_> {
     async fn catch_up(&mut self) -> Result<()> {
-        self.client.restorer.catch_up_on_queue(self.queue).await
+        self.client.restorer().catch_up_on_queue(self.queue).await
     }
 
     async fn look_up(&mut self) -> Result<()> {
@@ -220,20 +189,9 @@ impl Commands for WayCommands<'_> {
     }
 }
 
-// JOINED: Ends the delays of messages, by moving them from their wait queues to their queue.
-
-const RUN_NOW: &str = "run messages now";
-
-/// The number of messages that move at once.
-const PAGE: usize = 50;
-
 /// Takes one message for each key, from the wait queue that it names. Returns the number of moved messages.
-pub(super) async fn run_now(
-    client: &Client,
-    queue: &str,
-    keys: &[StorageKey],
-) -> Result<u64> {
-    let channel = client.consuming.channel().await?;
+pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -> Result<u64> {
+    let channel = client.consuming().channel().await?;
     let mut moved = 0;
     for page in keys.chunk_by(StorageKey::eq).flat_map(|keys| keys.chunks(PAGE)) {
         let requests = page.iter().filter_map(StorageKey::text).map(|name| {
@@ -241,7 +199,8 @@ pub(super) async fn run_now(
             channel.answer(RUN_NOW, channel.basic_get(name.into(), BasicGetOptions::default()))
         });
         let taken = try_join_all(Vec::from_iter(requests)).await?;
-        let copies = taken.into_iter().flatten().map(|got| move_to_queue(client, &channel, queue, got.delivery));
+        let copies =
+            taken.into_iter().flatten().map(|got| move_to_queue(client, &channel, queue, got.delivery));
         for result in join_all(copies).await {
             result?;
             moved += 1;
@@ -259,6 +218,3 @@ async fn move_to_queue(client: &Client, channel: &Channel, queue: &str, delivery
     client.publish_copy(queue, &counted_for(&message, queue)).await?;
     channel.answer(RUN_NOW, channel.basic_ack(tag, BasicAckOptions::default())).await
 }
-
-
-

@@ -1,8 +1,8 @@
 //! Lists the queues of a virtual host, with the numbers that AMQP does not reveal.
 
-use std::time::{UNIX_EPOCH, Duration};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
@@ -10,12 +10,10 @@ use super::api::Api;
 use super::parking::VirtualHost;
 use super::policies::{Policies, is_own};
 use super::{Admin, Deployment};
+use crate::broker::backend::{Hazards, Purpose, Report, ReportedFlow, Retries, Step, Totals, WaitQueue};
 use crate::broker::{ListedQueue, QueueStats};
-use crate::broker::backend::{Step, Hazards, Purpose, Report, ReportedFlow, Retries, Totals, WaitQueue};
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::codec::queue::{FAILING_MARKER, RETRY_MARKER, dead_letter_queue, is_marker};
-
-
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "list queues";
 
@@ -31,6 +29,12 @@ const HISTORY_SECONDS: u64 = 200;
 
 /// The history costs the broker about five times as much as the list, so a larger virtual host does without it.
 const MAX_QUEUES_WITH_HISTORY: usize = 2_000;
+
+/// The counters of deliveries that have ended. A redelivery follows a requeue.
+const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
+
+/// The number of steps in a minute.
+const MINUTE: usize = (60 / Step::LENGTH.as_secs()) as usize;
 
 impl Admin {
     pub(crate) async fn list_queues(&self, vhost: &str) -> Result<Vec<ListedQueue>> {
@@ -107,14 +111,6 @@ fn or_empty<T: Default>(result: Result<T>, fact: &'static str) -> T {
         T::default()
     })
 }
-
-// JOINED: Reads the descriptions of queues from the management API. Does no I/O.
-
-/// The counters of deliveries that have ended. A redelivery follows a requeue.
-const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
-
-/// The number of steps in a minute.
-const MINUTE: usize = (60 / Step::LENGTH.as_secs()) as usize;
 
 /// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
 ///
@@ -308,9 +304,6 @@ impl<'a> Described<'a> {
         Some(Totals { reported: Some(reported), position: Some(position), ..Totals::new(settled, retries) })
     }
 }
-
-
-
 
 #[cfg(test)]
 mod tests {

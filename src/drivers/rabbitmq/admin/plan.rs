@@ -9,14 +9,11 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256, Sha512};
 
 use super::api::{Api, Request};
-use super::{Deployment, retention};
+use super::{DELIVERY_LIMIT, Deployment, retention};
 use crate::broker::topology::QueueSpec;
 use crate::broker::topology::standard::standard_queue;
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{ErrorKind, Fix, Result};
-
-/// A limit that no message reaches. RabbitMQ 4 defaults to 20, and 3.10 refuses -1, which means no limit.
-pub(super) const DELIVERY_LIMIT: u32 = 1_000_000;
 
 /// The priority of the policies. RabbitMQ applies only the policy with the highest priority to a queue.
 const PRIORITY: i64 = 100;

@@ -10,7 +10,8 @@ mod tests;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
-use super::plan::{DELIVERY_LIMIT, arguments_of, policy_name};
+use super::DELIVERY_LIMIT;
+use super::plan::{arguments_of, policy_name};
 use super::queue_type::{Overflow, QueueType};
 use super::retention::{has_own_overflow, is_old_default};
 use crate::broker::backend::{Hazard, Hazards, Limit};

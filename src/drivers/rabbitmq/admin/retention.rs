@@ -4,8 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::Deployment;
-use super::plan::DELIVERY_LIMIT;
+use super::{DELIVERY_LIMIT, Deployment};
 use crate::broker::topology::QueueSpec;
 use crate::broker::topology::standard::{OVERFLOW, plain_queue, standard_queue};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join};
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tokio::sync::watch;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::binder::Binder;
 use super::browse;
@@ -19,16 +19,22 @@ use super::publisher::Publisher;
 use super::subscription::{Subscription, Usage};
 use super::wait_queues::{self, Home};
 use crate::broker::QueueStats;
-use crate::broker::backend::{Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor};
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor,
+};
 use crate::broker::topology::BindingSpec;
 use crate::broker::topology::standard::standard_queue;
 use crate::clock::SystemClock;
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
+use crate::drivers::rabbitmq::facts::keyed;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::Locking;
 use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
-use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, purpose_of, stream_refused};
-use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard, Sorting};
+use crate::drivers::rabbitmq::rules::declaration::{
+    DeadLetterTarget, Declaration, purpose_of, stream_refused,
+};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, Sorting, needs_guard};
 use crate::drivers::rabbitmq::rules::refuse_reserved_name;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
 use crate::drivers::shared::facts::BrokerKind;
@@ -36,12 +42,8 @@ use crate::drivers::shared::open_source;
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, Headers};
-use crate::source::{MessageSource, SourceOptions, Delivery, Nack, Prefetch, Receipt, SourceState};
-use crate::drivers::rabbitmq::facts::keyed;
-use crate::drivers::rabbitmq::facts::priorities::Levels;
-
-
+use crate::message::{Headers, Message};
+use crate::source::{Delivery, MessageSource, Nack, Prefetch, Receipt, SourceOptions, SourceState};
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
@@ -171,7 +173,7 @@ impl Backend for Amqp10Backend {
                         found.check_type(&SourceOptions::default())?;
                         note_missing_defaults(&standard_queue(name), &found.declaration.arguments);
                         let own_settings = found.declaration.own_settings(name);
-                        self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+                        self.restorer.with_record(|record| record.calls().add_queue(name, own_settings));
                     }
                     Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
                     Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
@@ -183,7 +185,7 @@ impl Backend for Amqp10Backend {
             for name in missing {
                 let settings = standard_queue(name);
                 let own_settings = node.declare(&settings).await?.then_some(settings);
-                self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+                self.restorer.with_record(|record| record.calls().add_queue(name, own_settings));
             }
             node.release_lock().await;
             Ok(())
@@ -268,8 +270,9 @@ impl Backend for Amqp10Backend {
         Box::pin(async move {
             let mut binder = Binder { node: &mut self.manage("bind"), queue, claim: self.claims.slot(queue) };
             let declared = binder.bind(exchange, pattern).await?;
-            self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
-            let is_known = self.restorer.with_record(|record| record.calls.owns_exchange(exchange).is_some());
+            self.restorer.with_record(|record| record.calls().add_binding(queue, exchange, pattern));
+            let is_known =
+                self.restorer.with_record(|record| record.calls().owns_exchange(exchange).is_some());
             let found = match declared {
                 Some(found) => found,
                 // Asks once, because the broker logs each conflict and each refusal.
@@ -277,7 +280,7 @@ impl Backend for Amqp10Backend {
                 None => binder.node.declare_exchange(exchange, "topic").await?,
             };
             self.restorer
-                .with_record(|record| record.calls.add_exchange(exchange, matches!(found, Exchange::Own)));
+                .with_record(|record| record.calls().add_exchange(exchange, matches!(found, Exchange::Own)));
             Ok(())
         })
     }
@@ -371,8 +374,6 @@ impl Tools for Amqp10Backend {
     }
 }
 
-// JOINED: Keeps the order of a queue with a single active consumer.
-
 /// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
 /// would return, and later ones would overtake them.
 pub(super) struct InOrder<S>(S);
@@ -422,11 +423,6 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
     }
 }
 
-
-
-
-// JOINED: Finds out how a queue treats priorities, for the guard of the publisher.
-
 /// The arguments of a queue. `None` if the user has no permission for it.
 pub(super) struct Arguments(Option<Headers>);
 
@@ -462,6 +458,3 @@ impl Sorting for Arguments {
         self.0.is_none()
     }
 }
-
-
-

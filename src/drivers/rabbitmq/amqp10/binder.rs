@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use fe2o3_amqp::types::primitives::Value;
 
+use super::link::Slot;
 use super::management::{Exchange, Management};
 use super::names;
-use super::subscription::Slot;
 use super::request::{Request, Response, arguments, map};
 use crate::broker::topology::BindingSpec;
 use crate::error::{Error, ErrorKind, Result};
-
-
 
 pub(super) struct Binder<'a, 'server> {
     pub(super) node: &'a mut Management<'server>,

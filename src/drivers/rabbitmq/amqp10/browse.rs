@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::driver::{Amqp10Driver, is_spent};
+use super::driver::Amqp10Driver;
+use super::link::is_spent;
 use super::management::{Access, Management};
 use super::names;
 use crate::broker::backend::{View, Visitor};
@@ -12,7 +13,6 @@ use crate::drivers::rabbitmq::rules::{Depth, Extent};
 use crate::engine::{Credit, Driver, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
-
 
 /// A scan ends if no message arrives for this time, because another consumer took the rest.
 const BROWSE_LIMIT: Duration = Duration::from_secs(1);

@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::connection::{LOG, Server};
-use super::management::{Description, Access, Management};
+use super::management::{Access, Description, Management};
 use super::names;
 use crate::broker::backend::View;
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{missing, missing_exchange};
-use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, QueueAddress, missing_target_warning};
+use crate::drivers::rabbitmq::rules::declaration::{
+    DeadLetterTarget, Declaration, QueueAddress, missing_target_warning,
+};
 use crate::drivers::rabbitmq::rules::risks::hazards;
 use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::SourceOptions;
-
-
 
 /// The time for which a forbidden test is not repeated, because the broker logs each refusal.
 const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);

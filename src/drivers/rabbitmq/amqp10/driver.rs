@@ -4,43 +4,46 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released, Modified};
+use fe2o3_amqp::types::definitions::Fields;
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Modified, Released};
+use fe2o3_amqp::types::primitives::{Symbol, Value};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
-use fe2o3_amqp::types::definitions::Fields;
-use fe2o3_amqp::types::primitives::{Symbol, Value};
 
 use super::checks::check_target;
 use super::connection::{LOG, from_queue};
 use super::errors::in_alarm;
 use super::exclusive::{self, Exclusive};
-use super::link::{Link, Token};
+use super::link::{Link, Slot, Token};
 use super::management::Management;
 use super::publisher::Publisher;
-use super::subscription::{Receiver, Subscription, Usage, Slot};
+use super::subscription::{Receiver, Subscription, Usage};
 use super::wait_queues::Home;
 use super::{names, retry_marker};
 use crate::broker::backend::View;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::subscriber_stem;
-use crate::clock::{Clock, SystemClock, LONGEST_WAIT, within};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, within};
 use crate::codec::queue::missing;
 use crate::drivers::rabbitmq::delay::{Group, Way, WayBuilder};
 use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
-use crate::drivers::rabbitmq::rules::late_returns::{out_of_order, DELIVERY_TIME};
-use crate::drivers::rabbitmq::rules::{self, counted_for, unanswered, ANNOTATION, ATTEMPT, UNSETTLED, owner_header, REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued, has_exceeded_limit};
+use crate::drivers::rabbitmq::rules::late_returns::{DELIVERY_TIME, out_of_order};
+use crate::drivers::rabbitmq::rules::{
+    self, ANNOTATION, ATTEMPT, REQUEUED_OUT_OF_ORDER, STEP_LIMIT, UNSETTLED, counted_for, owner_header,
+    take_requeued, unanswered,
+};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::publishing::gate::OnOutage;
-use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts};
+use crate::engine::{
+    Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts,
+};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::message::{Message, HeaderValue};
-use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits, DeadLetter, Prefetch};
-
-
+use crate::message::{HeaderValue, Message};
+use crate::source::{Capabilities, DeadLetter, Destination, KeyFacts, Prefetch, RetryLimits};
 
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
@@ -118,7 +121,7 @@ impl Amqp10Driver {
     }
 
     async fn replace_spent(&self, receiver: &Receiver) -> Result<()> {
-        replace(&self.subscription.queue, &receiver.slot, &self.publisher).await
+        replace_spent_letters(&self.subscription.queue, &receiver.slot, &self.publisher).await
     }
 
     /// Closes the link, and deletes an exclusive queue.
@@ -525,8 +528,6 @@ impl Driver for Amqp10Driver {
     }
 }
 
-// JOINED: The outcomes with which the broker itself delays or dead-letters a message.
-
 /// Returns the outcome that delivers the message again after a delay, with its new attempt.
 pub(super) fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
     let returned = i64::from(token.returned.unwrap_or(0));
@@ -583,11 +584,6 @@ fn annotations<'a>(
     annotations.collect()
 }
 
-
-
-
-// JOINED: Prepares an ordered source for requeuing its messages.
-
 /// Takes the messages that an earlier source has requeued, if those of this one would end up behind them.
 pub(super) async fn keep_order(
     Subscription { queue, checks, .. }: &Subscription,
@@ -620,12 +616,6 @@ async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
     slot.with(|link| Ok(link.take_is_among_requeued()))
 }
 
-
-
-
-// JOINED: Finds the time at which the TTL of its queue ends for a message. A retry stays in its queue, so that TTL keeps running.
-// JOINED: Does no I/O.
-
 /// Sets the retention of a message that has just arrived.
 ///
 /// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the message
@@ -635,21 +625,8 @@ pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now:
     if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
 }
 
-
-
-
-
-// JOINED: Replaces the dead letters that the broker would drop if they returned, as `rabbitmq_rules/delivery_limit.rs` explains.
-// JOINED:
-// JOINED: A link holds them back, so that no release and no caller can return one. The source gets their copies instead.
-
-/// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
-pub(super) fn is_spent(letter: &Message, token: &Token) -> bool {
-    token.returned > Some(0) && has_exceeded_limit(letter)
-}
-
 /// Replaces the spent letters that have arrived. Passes one on if its copy fails.
-pub(super) async fn replace(queue: &str, slot: &Slot, publisher: &Publisher) -> Result<()> {
+pub(super) async fn replace_spent_letters(queue: &str, slot: &Slot, publisher: &Publisher) -> Result<()> {
     let spent = slot.with(Link::take_spent)?;
     if spent.is_empty() {
         return Ok(());
@@ -684,5 +661,3 @@ fn a_message_expires_after_the_ttl_if_its_timestamp_can_be_that_of_its_arrival()
     assert_eq!(deleted_at(None, Some(60)), None);
     assert_eq!(deleted_at(Some(900), Some(60)), None);
 }
-
-

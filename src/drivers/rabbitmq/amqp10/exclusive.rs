@@ -3,20 +3,18 @@
 //! They are classic queues, which cannot delay or change a message. So a retry is a copy, as over `amqp://`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use uuid::Uuid;
 
-use super::connection::Server;
-use super::management::{Description, Management, Exchange};
-use super::link::Link;
-use super::subscription::Slot;
-use super::wire::Session;
-use crate::error::Result;
 use super::binder::Binder;
+use super::connection::Server;
+use super::link::{Link, Slot};
+use super::management::{Description, Exchange, Management};
+use super::wire::Session;
 use crate::broker::topology::{key_for_all_messages, subscriber_stem};
-
+use crate::error::Result;
 
 /// The use of an exclusive queue.
 #[derive(Clone, Copy, PartialEq)]
@@ -65,8 +63,6 @@ impl Claims {
     }
 }
 
-// JOINED: Creates the queue of a subscriber, and binds it for every message of an exchange.
-
 /// The exchange of a subscriber, across its connections.
 #[derive(Default)]
 pub(super) struct TopicExchange {
@@ -106,6 +102,3 @@ impl TopicExchange {
         Ok((node.into_session().await?, description))
     }
 }
-
-
-

@@ -14,27 +14,27 @@ use fe2o3_amqp::types::messaging::annotations::OwnedKey;
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Released};
 use fe2o3_amqp::types::performatives::{Attach, Disposition, Flow, Transfer};
 use fe2o3_amqp::types::primitives::{Symbol, Value};
-use tokio::sync::oneshot;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio_util::task::TaskTracker;
 
-use super::connection::LOG;
+use super::connection::{LOG, in_time, report_end};
 use super::decode::decode;
-use super::errors::ended;
+use super::errors::{ended, lost};
 use super::message::read;
 use super::names;
 use super::request::{OpenRequests, Request, Response};
-use super::driver::is_spent;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::codec::queue::missing;
-use crate::drivers::rabbitmq::rules::ReadFrom;
 use crate::drivers::rabbitmq::rules::declaration::stream_refused;
 use crate::drivers::rabbitmq::rules::late_returns::{DELIVERY_TIME, LateReturns};
 use crate::drivers::rabbitmq::rules::pushed::Pushed;
-use crate::error::{Error, ErrorKind, Result};
+use crate::drivers::rabbitmq::rules::{ReadFrom, has_exceeded_limit};
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Prefetch};
-
-
 
 /// The time limit for closing. It is long, because the reply follows all messages that are on their way.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
@@ -50,6 +50,15 @@ const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
 
 /// After this time without the reply to a heartbeat, the queue counts as unavailable.
 const SILENCE_LIMIT: Duration = Duration::from_secs(5);
+
+/// Acks wait for this time, so that one write sends many.
+const ACK_DELAY: Duration = Duration::from_millis(1);
+
+/// The longest time between two reads. While all handlers are busy, no call notices that a message was taken back.
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time between two reads while a request waits for its response.
+const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The longest consumer timeout that a link can ask for, in milliseconds: 49 days.
 const LONGEST_TIMEOUT: u32 = u32::MAX;
@@ -76,6 +85,11 @@ impl Token {
     pub(super) fn has_lost_its_link(&self) -> bool {
         self.link.strong_count() == 0
     }
+}
+
+/// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
+pub(super) fn is_spent(letter: &Message, token: &Token) -> bool {
+    token.returned > Some(0) && has_exceeded_limit(letter)
 }
 
 /// A link from a queue, on its own connection.
@@ -457,5 +471,127 @@ impl Link {
             .await
             .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))??;
         Ok(self.session)
+    }
+}
+
+/// A link, until it ends.
+pub(super) struct Slot {
+    link: Mutex<Option<Link>>,
+    /// Wakes the background task.
+    queued: Notify,
+    watch: Option<Watch>,
+    closing: TaskTracker,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Slot {
+    /// `watch` reports the loss of the connection. `closing` tracks the task that closes the link in the background.
+    pub(super) fn new(link: Link, watch: Option<Watch>, closing: TaskTracker) -> Self {
+        let runtime = tokio::runtime::Handle::current();
+        Self { link: Mutex::new(Some(link)), queued: Notify::new(), watch, closing, runtime }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Link>> {
+        self.link.lock()
+    }
+
+    /// Runs `work` on the link. After an error the link ends, and the broker delivers its messages again.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Link) -> Result<T>) -> Result<T> {
+        let mut slot = self.lock();
+        let Some(link) = &mut *slot else { return Err(Error::new(ErrorKind::Disconnected, "receive")) };
+        work(link).map_err(|error| {
+            *slot = None;
+            drop(slot); // before the function of the user runs
+            self.watch.iter().for_each(|watch| report_end(watch, &error));
+            error.with_transient(true) // a permission can return
+        })
+    }
+
+    /// Reads frames until `is_done`.
+    pub(super) async fn wait_until(&self, is_done: impl Fn(&Link) -> bool) -> Result<()> {
+        let done = poll_fn(|context| {
+            let is_done = self.with(|link| {
+                link.waker.clone_from(context.waker());
+                match link.poll_until(context, &is_done) {
+                    Poll::Ready(done) => done.map(|()| true),
+                    Poll::Pending => Ok(false),
+                }
+            });
+            if matches!(is_done, Ok(false)) { Poll::Pending } else { Poll::Ready(is_done.map(drop)) }
+        });
+        done.await
+    }
+
+    /// Sends a request to the management node on the connection of the link.
+    pub(super) async fn request(&self, operation: &'static str, request: Request) -> Result<Response> {
+        let mut response = self.with(|link| link.queue_request(operation, request))?;
+        self.flush()?;
+        // The socket wakes only the task that waits for messages, and a busy or paused source has none.
+        let read = async {
+            loop {
+                match within(&SystemClock, RESPONSE_INTERVAL, &mut response).await {
+                    Some(response) => return response.map_err(lost)?,
+                    None => self.with(Link::read_arrived)?,
+                }
+            }
+        };
+        in_time(operation, read).await
+    }
+
+    /// Sets if the link closes as soon as its messages are settled.
+    pub(super) fn set_released(&self, released: bool) {
+        if let Some(link) = &mut *self.lock() {
+            link.released = released;
+            if released {
+                self.flush_soon();
+            }
+        }
+    }
+
+    /// Sends the queued frames. If the socket is full, the background task sends the rest.
+    pub(super) fn flush(&self) -> Result<()> {
+        self.with(|link| match link.poll_flush(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(sent) => sent,
+            Poll::Pending => {
+                self.flush_soon();
+                Ok(())
+            }
+        })
+    }
+
+    pub(super) fn flush_soon(&self) {
+        self.queued.notify_one();
+    }
+
+    /// Closes the link in the background.
+    pub(super) fn close_if(&self, is_unused: impl FnOnce(&mut Link) -> bool) {
+        // The lock is held until the task is tracked, so that closing the source finds the link or the task.
+        let mut slot = self.lock();
+        let Some(link) = slot.take_if(is_unused) else { return };
+        let close = async {
+            if let Err(error) = link.close().await {
+                tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "a link did not close in order");
+            }
+        };
+        self.closing.spawn_on(close, &self.runtime);
+    }
+}
+
+/// Sends settlements in groups, keeps an idle connection open, and notices a lost one.
+pub(super) async fn write_in_background(slot: &Slot, heartbeat: Duration) -> Result<()> {
+    let mut idle_at = after(SystemClock.now(), heartbeat);
+    loop {
+        let left = idle_at.saturating_duration_since(SystemClock.now()).min(READ_INTERVAL);
+        if within(&SystemClock, left, slot.queued.notified()).await.is_some() {
+            SystemClock.sleep(ACK_DELAY).await;
+        }
+        // A notification does not always send a frame, so it does not postpone the heartbeat.
+        if idle_at <= SystemClock.now() {
+            idle_at = after(SystemClock.now(), heartbeat);
+            slot.with(Link::queue_heartbeat)?;
+        }
+        slot.with(Link::read_arrived)?;
+        slot.flush()?;
+        slot.close_if(|link| link.released && link.is_settled());
     }
 }

@@ -7,23 +7,21 @@ use fe2o3_amqp::types::primitives::Value;
 
 use super::connection::{LOG, Server, in_time};
 use super::errors::{forbidden, in_alarm, is_forbidden, lost};
+use super::message::read_value;
 use super::names;
 use super::request::{Request, Response, arguments, attach_to_node, map};
 use super::wire::{Session, receiving, sending};
+use crate::broker::topology::standard::AT_LEAST_ONCE;
 use crate::broker::topology::{ExchangeSpec, QueueSpec};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::missing;
 use crate::drivers::rabbitmq::restore::Via;
 use crate::drivers::rabbitmq::restore::lock::{self, Attempt, Locking, lock_of};
+use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
 use crate::drivers::rabbitmq::rules::{Counter, Depth, count_reliably, unanswered};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use super::message::read_value;
-use crate::broker::topology::standard::AT_LEAST_ONCE;
-use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
 use crate::message::{HeaderValue, Headers};
 use crate::source::SourceOptions;
-
-
 
 /// The handle of the link that tests a permission. Requests have 0, and responses 1.
 const PROBE: u32 = 2;
@@ -354,8 +352,6 @@ impl Counter for Management<'_> {
     }
 }
 
-// JOINED: Reads the description of a queue, and decides if AMQP 1.0 can consume from it.
-
 /// A queue, as the broker describes it.
 pub(super) struct Description {
     pub(super) name: String,
@@ -443,6 +439,3 @@ impl Description {
         is_moved.then_some(target)
     }
 }
-
-
-

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use fe2o3_amqp::types::messaging::annotations::OwnedKey;
-use fe2o3_amqp::types::messaging::{AmqpValue, Body, Data, Message as Amqp, MessageId, Properties, ApplicationProperties, Footer, MessageAnnotations};
+use fe2o3_amqp::types::messaging::{
+    AmqpValue, ApplicationProperties, Body, Data, Footer, Message as Amqp, MessageAnnotations, MessageId,
+    Properties,
+};
 use fe2o3_amqp::types::primitives::{Array, SimpleValue, Symbol, Timestamp, Value};
 use percent_encoding::percent_decode_str;
 use serde_amqp::to_vec;
@@ -10,17 +13,22 @@ use serde_amqp::to_vec;
 use super::decode::{DEATHS, PRIORITY, decode};
 use super::names;
 use crate::broker::Copying;
-use crate::drivers::rabbitmq::rules::{self, ANNOTATION, Death, ReadFrom, add_history, count_headers, expiration_millis, is_reserved, publish_time, published_priority, route_headers, take_counts, to_publish, withheld_headers};
+use crate::drivers::rabbitmq::rules::{
+    self, ANNOTATION, Death, ReadFrom, add_history, count_headers, expiration_millis, is_reserved,
+    publish_time, published_priority, route_headers, take_counts, to_publish, withheld_headers,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::{self, ForCopies};
 use crate::message::{HeaderValue, Headers, Message};
-
 
 /// The annotation that the broker converts from and to the property `type` of AMQP 0-9-1.
 const KIND: &str = "x-basic-type";
 
 /// The broker turns longer texts from AMQP 0-9-1 into bytes.
 const LONGEST_TEXT: usize = 4_096;
+
+/// A section with no bytes.
+const EMPTY_DATA: &[u8] = b"\x00\x53\x75\xa0\x00";
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
     const NESTED: &str = "AMQP 1.0 drops headers from AMQP 0-9-1 producers whose values are lists or tables \
@@ -396,14 +404,6 @@ pub(super) fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
     })
 }
 
-// JOINED: Keeps the parts of a message that headers and properties cannot express, so that a copy has them, too.
-// JOINED:
-// JOINED: For example, a handler sees a symbol as text, and a timestamp in whole seconds. A copy gets the received value, unless
-// JOINED: the program has changed its header.
-
-/// A section with no bytes.
-const EMPTY_DATA: &[u8] = b"\x00\x53\x75\xa0\x00";
-
 #[derive(Default)]
 pub(super) struct Sections {
     pub(super) annotations: MessageAnnotations,
@@ -472,6 +472,3 @@ impl Sections {
         Ok(all.concat().into())
     }
 }
-
-
-

@@ -1,41 +1,39 @@
 //! Publishes messages, with one connection for each queue or exchange.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use fe2o3_amqp::frames::amqp::FrameBody;
 use fe2o3_amqp::types::messaging::{DeliveryState, Rejected};
+use fe2o3_amqp::types::performatives::{Disposition, Flow};
 use fe2o3_amqp::types::primitives::{Symbol, Value};
 use parking_lot::Mutex;
-use tokio::sync::mpsc::{OwnedPermit, self};
+use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
-use fe2o3_amqp::frames::amqp::FrameBody;
-use fe2o3_amqp::types::performatives::{Disposition, Flow};
 
 use super::connection::{Server, in_time, report_end};
-use super::errors::{ended, explain, in_alarm, lost, ALARM, is_forbidden};
+use super::errors::{ALARM, ended, explain, in_alarm, is_forbidden, lost};
 use super::message::write;
 use super::names;
+use super::wire::{Session, sending};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::codec::queue::missing_exchange;
-use crate::drivers::shared::connecting::reconnect::{Reconnecting, self};
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::drivers::shared::connecting::reconnect::{self, Reconnecting};
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
-use crate::drivers::shared::publishing::window::{Window, Place};
+use crate::drivers::shared::publishing::size::check_size;
+use crate::drivers::shared::publishing::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use super::wire::{Session, sending};
-use crate::drivers::shared::connecting::dialer::Watch;
-use crate::drivers::shared::publishing::size::check_size;
 use crate::network::connection::ConnectionEvent;
 use crate::network::url::Address;
-
-
 
 /// If there are this many connections, the unused ones are closed.
 const MAX_CONNECTIONS: usize = 100;
@@ -51,6 +49,12 @@ const BYTES_PER_PLACE: usize = 16 * 1_024;
 
 /// The start of the addresses for direct replies. Each client has another one, so they share a connection.
 const DIRECT_REPLY: &str = "amq.rabbitmq.reply-to.";
+
+/// The limit for messages that wait for one connection, or for their outcome.
+pub(super) const MAX_UNCONFIRMED: u32 = 512;
+
+/// The shortest silence for which a host is left. Below the default time limit, so that one failed publish is enough.
+const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// The connection for one queue or exchange.
 struct Destination {
@@ -215,14 +219,6 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
         )),
     })
 }
-
-// JOINED: Sends messages on one connection, and passes each outcome to its caller.
-
-/// The limit for messages that wait for one connection, or for their outcome.
-pub(super) const MAX_UNCONFIRMED: u32 = 512;
-
-/// The shortest silence for which a host is left. Below the default time limit, so that one failed publish is enough.
-const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// A message on its way to the broker.
 pub(super) struct Outgoing {
@@ -449,6 +445,3 @@ impl Transfers {
         Ok(())
     }
 }
-
-
-

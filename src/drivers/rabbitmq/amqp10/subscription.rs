@@ -1,38 +1,33 @@
 //! Opens the link of a source, at first and after each lost connection.
 
-use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::future::poll_fn;
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::try_join;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use tokio::runtime::Handle;
-use tokio::sync::Notify;
 
 use super::checks::Checks;
-use super::connection::{Server, from_queue, in_time, LOG, report_end};
-use super::management::{Description, Management};
+use super::connection::{LOG, Server, from_queue, in_time};
+use super::errors::cut_off;
 use super::exclusive::{self, Claims, Exclusive, TopicExchange};
-use super::link::{Link, Reading};
+use super::link::{Link, READ_INTERVAL, Reading, Slot, write_in_background};
+use super::management::{Description, Management};
+use super::options::ANSWER_LIMIT;
+use super::wait_queues::Home;
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::delay::WayBuilder;
 use crate::drivers::rabbitmq::restore::{Registration, Restorer};
 use crate::drivers::rabbitmq::rules::consumer_timeout::own_timeout;
-use crate::error::{Error, ErrorKind, Result, Chain, Escaped};
+use crate::drivers::shared::connecting::reconnect;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 use crate::source::{Prefetch, SourceOptions};
-use super::errors::{cut_off, lost};
-use super::options::ANSWER_LIMIT;
-use super::request::{Request, Response};
-use super::wait_queues::Home;
-use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::shared::connecting::dialer::Watch;
-use crate::drivers::shared::connecting::reconnect;
 
-
+/// The time between two attempts to bind a queue for its delayed messages.
+const REBIND_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Usage {
@@ -164,20 +159,6 @@ impl Subscription {
     }
 }
 
-// JOINED: Shares the link of a source between its calls and a background task.
-
-/// Acks wait for this time, so that one write sends many.
-const ACK_DELAY: Duration = Duration::from_millis(1);
-
-/// The longest time between two reads. While all handlers are busy, no call notices that a message was taken back.
-const READ_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The time between two reads while a request waits for its response.
-const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The time between two attempts to bind a queue for its delayed messages.
-const REBIND_PAUSE: Duration = Duration::from_secs(60);
-
 /// A link with its background task. Dropping it closes the link in order, so that no delivery counts as failed.
 pub(super) struct Receiver {
     pub(super) slot: Arc<Slot>,
@@ -204,13 +185,7 @@ impl Receiver {
         let (link, host, description) = subscription.link().await?;
         let heartbeat = link.heartbeat().min(ANSWER_LIMIT); // it also shows if the queue answers
         let watch = (*purpose != Usage::Browse).then(|| server.dialer.connected("consume", &host));
-        let slot = Arc::new(Slot {
-            link: Mutex::new(Some(link)),
-            queued: Notify::new(),
-            watch,
-            closing: closing.clone(),
-            runtime: Handle::current(),
-        });
+        let slot = Arc::new(Slot::new(link, watch, closing.clone()));
         if *purpose == Usage::Own(Exclusive::Claim) {
             subscription.claims.add(queue, &slot);
             if subscription.has_claimed.swap(true, Ordering::Relaxed) {
@@ -235,103 +210,6 @@ impl Receiver {
             tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot restore a binding yet");
         }
         Ok(receiver)
-    }
-}
-
-/// A link, until it ends.
-pub(super) struct Slot {
-    link: Mutex<Option<Link>>,
-    /// Wakes the background task.
-    queued: Notify,
-    watch: Option<Watch>,
-    closing: TaskTracker,
-    runtime: Handle,
-}
-
-impl Slot {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Link>> {
-        self.link.lock()
-    }
-
-    /// Runs `work` on the link. After an error the link ends, and the broker delivers its messages again.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Link) -> Result<T>) -> Result<T> {
-        let mut slot = self.lock();
-        let Some(link) = &mut *slot else { return Err(Error::new(ErrorKind::Disconnected, "receive")) };
-        work(link).map_err(|error| {
-            *slot = None;
-            drop(slot); // before the function of the user runs
-            self.watch.iter().for_each(|watch| report_end(watch, &error));
-            error.with_transient(true) // a permission can return
-        })
-    }
-
-    /// Reads frames until `is_done`.
-    pub(super) async fn wait_until(&self, is_done: impl Fn(&Link) -> bool) -> Result<()> {
-        let done = poll_fn(|context| {
-            let is_done = self.with(|link| {
-                link.waker.clone_from(context.waker());
-                match link.poll_until(context, &is_done) {
-                    Poll::Ready(done) => done.map(|()| true),
-                    Poll::Pending => Ok(false),
-                }
-            });
-            if matches!(is_done, Ok(false)) { Poll::Pending } else { Poll::Ready(is_done.map(drop)) }
-        });
-        done.await
-    }
-
-    /// Sends a request to the management node on the connection of the link.
-    pub(super) async fn request(&self, operation: &'static str, request: Request) -> Result<Response> {
-        let mut response = self.with(|link| link.queue_request(operation, request))?;
-        self.flush()?;
-        // The socket wakes only the task that waits for messages, and a busy or paused source has none.
-        let read = async {
-            loop {
-                match within(&SystemClock, RESPONSE_INTERVAL, &mut response).await {
-                    Some(response) => return response.map_err(lost)?,
-                    None => self.with(Link::read_arrived)?,
-                }
-            }
-        };
-        in_time(operation, read).await
-    }
-
-    /// Sets if the link closes as soon as its messages are settled.
-    pub(super) fn set_released(&self, released: bool) {
-        if let Some(link) = &mut *self.lock() {
-            link.released = released;
-            if released {
-                self.flush_soon();
-            }
-        }
-    }
-
-    /// Sends the queued frames. If the socket is full, the background task sends the rest.
-    pub(super) fn flush(&self) -> Result<()> {
-        self.with(|link| match link.poll_flush(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(sent) => sent,
-            Poll::Pending => {
-                self.flush_soon();
-                Ok(())
-            }
-        })
-    }
-
-    pub(super) fn flush_soon(&self) {
-        self.queued.notify_one();
-    }
-
-    /// Closes the link in the background.
-    fn close_if(&self, is_unused: impl FnOnce(&mut Link) -> bool) {
-        // The lock is held until the task is tracked, so that closing the source finds the link or the task.
-        let mut slot = self.lock();
-        let Some(link) = slot.take_if(is_unused) else { return };
-        let close = async {
-            if let Err(error) = link.close().await {
-                tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "a link did not close in order");
-            }
-        };
-        self.closing.spawn_on(close, &self.runtime);
     }
 }
 
@@ -372,25 +250,6 @@ async fn rebind(slot: &Arc<Slot>, subscription: &Subscription) -> bool {
     !error.is_transient()
 }
 
-/// Sends settlements in groups, keeps an idle connection open, and notices a lost one.
-async fn write_in_background(slot: &Slot, heartbeat: Duration) -> Result<()> {
-    let mut idle_at = after(SystemClock.now(), heartbeat);
-    loop {
-        let left = idle_at.saturating_duration_since(SystemClock.now()).min(READ_INTERVAL);
-        if within(&SystemClock, left, slot.queued.notified()).await.is_some() {
-            SystemClock.sleep(ACK_DELAY).await;
-        }
-        // A notification does not always send a frame, so it does not postpone the heartbeat.
-        if idle_at <= SystemClock.now() {
-            idle_at = after(SystemClock.now(), heartbeat);
-            slot.with(Link::queue_heartbeat)?;
-        }
-        slot.with(Link::read_arrived)?;
-        slot.flush()?;
-        slot.close_if(|link| link.released && link.is_settled());
-    }
-}
-
 /// Ends the link if its queue is silent there, and answers on a new connection.
 ///
 /// A node that is cut off from its cluster keeps its clients, so it looks like a queue without a majority. But then no
@@ -421,6 +280,3 @@ async fn leave_if_cut_off(slot: &Slot, subscription: &Subscription, host: &Addre
         }
     }
 }
-
-
-

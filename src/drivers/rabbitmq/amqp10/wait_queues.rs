@@ -6,18 +6,20 @@ use super::binder::Binder;
 use super::connection::Server;
 use super::errors::is_forbidden;
 use super::exclusive::Claims;
+use super::link::Slot;
 use super::management::{Access, Management};
 use super::names;
 use super::publisher::Publisher;
-use super::subscription::Slot;
 use crate::broker::topology::QueueSpec;
-use crate::drivers::rabbitmq::delay::{Commands, DECLARE_WAIT_QUEUE, Found, Sender, Way, WayBuilder, permission_refused, possible_wait_queues};
+use crate::drivers::rabbitmq::delay::{
+    Commands, DECLARE_WAIT_QUEUE, Found, Sender, Way, WayBuilder, possible_wait_queues,
+};
 use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::drivers::rabbitmq::rules::rabbitmqctl::permission_refused;
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-
 
 /// The queue at the end of a way.
 pub(super) struct Home<'a> {

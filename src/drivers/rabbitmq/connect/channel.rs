@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::ANSWER_LIMIT;
 use super::errors::classify;
 use super::peer::{Peer, Refusal};
 use super::renewal::Renewal;
@@ -11,15 +11,12 @@ use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
-/// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
-pub(in crate::drivers::rabbitmq) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-
 /// A channel of lapin. Its errors lack the broker's reason, which [`Peer`] has kept from it.
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Channel {
     inner: lapin::Channel,
     refusal: Refusal,
-    pub(in crate::drivers::rabbitmq) host: Arc<Address>,
+    host: Arc<Address>,
     /// A channel keeps its connection open, even after a newer one has replaced that.
     _renewal: Option<Renewal>,
 }
@@ -33,6 +30,11 @@ impl Channel {
     ) -> Result<Self> {
         let inner = answer("open channel", connection.create_channel()).await?;
         Ok(Self { refusal: peer.refusal(inner.id()), inner, host: Arc::clone(host), _renewal: renewal })
+    }
+
+    /// Returns the node to which the channel leads.
+    pub(in crate::drivers::rabbitmq) fn host(&self) -> &Arc<Address> {
+        &self.host
     }
 
     /// Returns the error with which the broker has closed the channel.

@@ -53,9 +53,9 @@ pub struct Config {
     /// True if the client certificate is the login, with the mechanism `EXTERNAL`. Default: false.
     pub certificate_login: bool,
     #[serde(skip)]
-    pub(in crate::drivers::rabbitmq) startup_timeout: Option<Duration>,
+    startup_timeout: Option<Duration>,
     #[serde(skip)]
-    pub(in crate::drivers::rabbitmq) compression: Compression,
+    compression: Compression,
 }
 
 impl Default for Config {
@@ -135,6 +135,15 @@ impl Config {
             compression: endpoint.compression,
             ..default
         })
+    }
+
+    /// Returns the settings that apply to the broker as a whole, and not to each connection.
+    pub(in crate::drivers::rabbitmq) fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            startup_timeout: self.startup_timeout,
+            compression: self.compression,
+            ..Endpoint::default()
+        }
     }
 
     pub(in crate::drivers::rabbitmq) fn with_login(self, login: Credentials) -> Self {

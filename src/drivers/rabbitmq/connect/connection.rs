@@ -8,12 +8,13 @@ use futures::{FutureExt, StreamExt};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::channel::{ANSWER_LIMIT, Channel};
+use super::channel::Channel;
 use super::config::Config;
 use super::errors::{classify, is_outage};
 use super::login::{GetConfig, encryption, log_in, settings};
 use super::peer::Peer;
 use super::renewal::Renewal;
+use super::{ANSWER_LIMIT, CLOSE_LIMIT};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::rules::declaration::Version;
 use crate::drivers::shared::connecting::dialer::{Dialer, Watch};
@@ -21,9 +22,6 @@ use crate::drivers::shared::connecting::reconnect::{Link, Reconnecting};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::connection::ConnectionEvent;
 use crate::network::url::Address;
-
-/// The time limit for each step of closing.
-pub(in crate::drivers::rabbitmq) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 /// A connection that opens when it is needed, and again after it was lost.
 pub(in crate::drivers::rabbitmq) struct Connection {
@@ -37,7 +35,7 @@ pub(in crate::drivers::rabbitmq) struct Connection {
 
 /// An open connection, with the task that reports its events.
 pub(in crate::drivers::rabbitmq) struct Open {
-    pub(in crate::drivers::rabbitmq) connection: Arc<lapin::Connection>,
+    connection: Arc<lapin::Connection>,
     config: Config,
     host: Arc<Address>,
     opened_at: Instant,
@@ -86,11 +84,16 @@ impl Connection {
 
     /// Returns true if the broker accepts no messages, because it is short of memory or disk space.
     pub(in crate::drivers::rabbitmq) fn is_blocked(&self) -> bool {
-        self.current().is_some_and(|open| open.connection.status().blocked())
+        self.current().is_some_and(|open| open.is_blocked())
     }
 
     pub(in crate::drivers::rabbitmq) fn version(&self) -> Option<Version> {
         self.current()?.peer.version()
+    }
+
+    /// Returns the virtual host of the open connection, or else the default one.
+    pub(in crate::drivers::rabbitmq) fn virtual_host(&self) -> String {
+        self.current().map_or_else(|| "/".into(), |open| open.connection.status().vhost().to_string())
     }
 
     /// Returns the number of connections that the broker has lost, also those for other purposes.
@@ -216,9 +219,18 @@ impl Open {
         self.peer.version().is_some()
     }
 
+    pub(in crate::drivers::rabbitmq) fn is_blocked(&self) -> bool {
+        self.connection.status().blocked()
+    }
+
+    /// Returns the negotiated limit for the size of a frame, in bytes.
+    pub(in crate::drivers::rabbitmq) fn frame_max(&self) -> u32 {
+        self.connection.configuration().frame_max()
+    }
+
     pub(in crate::drivers::rabbitmq) fn owns(&self, channel: &Channel) -> bool {
         // Each connection has its own allocation, also for the same host.
-        Arc::ptr_eq(&self.host, &channel.host)
+        Arc::ptr_eq(&self.host, channel.host())
     }
 
     /// Returns true if the broker has closed half of the channels. No wait brings their numbers back.

@@ -10,7 +10,7 @@ use lapin::tcp::AsyncTcpStream;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo, SASLMechanism};
 use parking_lot::Mutex;
 
-use super::channel::ANSWER_LIMIT;
+use super::ANSWER_LIMIT;
 use super::config::Config;
 use super::errors::classify;
 use super::frame_repair::{self, Guarded};

@@ -10,9 +10,9 @@ use futures::future::join_all;
 use lapin::options::{BasicGetOptions, BasicNackOptions};
 use parking_lot::Mutex;
 
+use super::count::count;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::login::GetConfig;

@@ -5,11 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio_util::task::AbortOnDropHandle;
 
-use super::channel::ANSWER_LIMIT;
 use super::config::Config;
-use super::connection::CLOSE_LIMIT;
 use super::errors::classify;
 use super::login::{GetConfig, encryption, log_in, settings};
+use super::{ANSWER_LIMIT, CLOSE_LIMIT};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::shared::connecting::jwt;

@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::drivers::rabbitmq::connect::count::SETTLING_TIME;
+
 /// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
 /// forgets them if it closes.
 const PIPELINED: usize = 32;
-
-/// The time that a quorum queue gets to process settlements, if their effect cannot be seen.
-pub(in crate::drivers::rabbitmq) const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// The settlements that were sent since the last gap of [`SETTLING_TIME`].
 #[derive(Debug, Default)]
@@ -18,7 +17,7 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, frames: usize, now: Instant) {
+    pub(super) fn add(&mut self, frames: usize, now: Instant) {
         let earlier = if self.ends_at.is_some_and(|end| now < end) { self.frames } else { 0 };
         (self.frames, self.ends_at) = (earlier.saturating_add(frames), now.checked_add(SETTLING_TIME));
     }
@@ -47,7 +46,7 @@ pub(super) struct Turnover {
 }
 
 impl Turnover {
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, acks: usize, now: Instant) {
+    pub(super) fn add(&mut self, acks: usize, now: Instant) {
         let age = self.started_at.map_or(Duration::MAX, |start| now.saturating_duration_since(start));
         if age >= PERIOD {
             let previous = if age < PERIOD * 2 { self.current } else { 0 };
@@ -68,10 +67,10 @@ impl Turnover {
 /// A frame with AMQP's `multiple` acks all tags up to its own, so it cannot pass an unsettled tag. Each ack behind such a
 /// gap needs its own frame, unless it waits until the gap has closed.
 #[derive(Debug, Default)]
-pub(in crate::drivers::rabbitmq) struct Acks {
+pub(super) struct Acks {
     /// The tags of the deliveries that are not settled, each with the value of `acked` at its arrival. The broker closes the
     /// channel if one is settled twice.
-    pub(in crate::drivers::rabbitmq) unsettled: BTreeMap<u64, usize>,
+    pub(super) unsettled: BTreeMap<u64, usize>,
     /// The number of acks so far.
     acked: usize,
     /// The unsettled tags whose retry or dead letter waits in this process.
@@ -85,7 +84,7 @@ pub(in crate::drivers::rabbitmq) struct Acks {
 }
 
 impl Acks {
-    pub(in crate::drivers::rabbitmq) fn deliver(&mut self, tag: u64) {
+    pub(super) fn deliver(&mut self, tag: u64) {
         self.unsettled.insert(tag, self.acked);
     }
 
@@ -95,7 +94,7 @@ impl Acks {
         self.unsent.push((tag, now));
     }
 
-    pub(in crate::drivers::rabbitmq) fn forget(&mut self, tag: u64) {
+    pub(super) fn forget(&mut self, tag: u64) {
         self.unsettled.remove(&tag);
         self.held.remove(&tag);
         self.in_use.remove(&tag);
@@ -118,11 +117,11 @@ impl Acks {
         self.unsettled.range(..=tag).filter(|(tag, _)| !self.in_use.contains(tag)).count()
     }
 
-    pub(in crate::drivers::rabbitmq) fn hold(&mut self, tag: u64) {
+    pub(super) fn hold(&mut self, tag: u64) {
         self.held.insert(tag);
     }
 
-    pub(in crate::drivers::rabbitmq) fn held(&self) -> usize {
+    pub(super) fn held(&self) -> usize {
         self.held.len()
     }
 
@@ -157,7 +156,7 @@ impl Acks {
     }
 
     /// Takes all acks, and returns their frames.
-    pub(in crate::drivers::rabbitmq) fn frames(&mut self) -> impl Iterator<Item = (u64, bool)> + use<> {
+    pub(super) fn frames(&mut self) -> impl Iterator<Item = (u64, bool)> + use<> {
         let first = self.frame_before_gap();
         let mut singles = if self.are_withheld { Vec::new() } else { std::mem::take(&mut self.unsent) };
         singles.sort_unstable_by_key(|(tag, _)| *tag);

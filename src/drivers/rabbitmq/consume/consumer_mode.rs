@@ -22,7 +22,7 @@ pub(super) enum Tenure {
 
 impl Tenure {
     /// Returns the tenure on a queue, as far as its profile shows it. That does not tell `Keyed` from `Fixed`.
-    pub(in crate::drivers::rabbitmq) fn of(profile: &Profile, is_ordered: bool) -> Self {
+    pub(super) fn of(profile: &Profile, is_ordered: bool) -> Self {
         let Some(declaration) = &profile.declaration else {
             return match profile.kind {
                 Kind::Classic => Self::AnchoredOrFixed,

@@ -5,7 +5,7 @@ mod consumers;
 mod copies;
 mod crashes;
 mod dead_letters;
-pub(in crate::drivers::rabbitmq) mod exclusive;
+mod exclusive;
 mod keyed;
 mod prefetch;
 mod settle;
@@ -20,34 +20,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::check::Setup;
 use self::copies::Copies;
 use self::crashes::CrashCounter;
-use super::failing_marker::FailingMarker;
 use super::consumer_mode::Tenure;
+use super::failing_marker::FailingMarker;
 use super::planner::{Planner, Situation};
 use super::subscription::{Slot, Subscription, Token};
-use self::exclusive::Topic;
 use crate::broker::topology::{QueueSpec, subscriber_stem};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::errors::is_outage;
+use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
+use crate::drivers::rabbitmq::restore::Registration;
 use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
 use crate::drivers::rabbitmq::rules::{retry_marker, unanswered};
 use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
-use crate::drivers::rabbitmq::restore::Registration;
 
-
-
-
-
+pub(in crate::drivers::rabbitmq) use self::exclusive::Topic;
 pub(in crate::drivers::rabbitmq) use self::keyed::Keys;
 
 /// The consumers that may use a queue.
@@ -83,6 +80,83 @@ pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     exchange_warning: Once,
 }
 
+/// The facts about the queue of a source, and the way of its dead letters.
+struct Setup {
+    profile: Profile,
+    dead_letters: DeadLetterPlan,
+    /// Set once a [rejected](super::dead_letters) dead letter has shown whether further ones arrive.
+    rejecting_works: OnceCell<bool>,
+}
+
+impl Setup {
+    fn new(dead_letters: DeadLetterPlan, profile: Profile) -> Arc<Self> {
+        Arc::new(Self { profile, dead_letters, rejecting_works: OnceCell::new() })
+    }
+}
+
+/// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
+struct State {
+    setup: Arc<Setup>,
+    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
+    registrations: Vec<Registration>,
+    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
+    vigil: Option<AbortOnDropHandle<()>>,
+    /// The number of names that a subscription has given up.
+    renamed: u64,
+    /// The number of consumers that this source has ever started.
+    started_consumers: u32,
+    handler_name: Option<String>,
+    /// True if the queue may have been replaced by the time that the next channel opens.
+    is_outdated: bool,
+    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
+    may_lack_bindings: bool,
+    /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
+    needs_rebind: bool,
+    /// True if the last inspection has found the arguments of the queue.
+    sees_arguments: bool,
+    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
+    /// the queue for the lost connection.
+    is_claiming: bool,
+    is_closed: bool,
+}
+
+impl State {
+    fn new(setup: Arc<Setup>, registrations: Vec<Registration>, is_claiming: bool) -> Self {
+        Self {
+            sees_arguments: setup.profile.is_revealed(),
+            setup,
+            registrations,
+            vigil: None,
+            renamed: 0,
+            started_consumers: 0,
+            handler_name: None,
+            is_outdated: false,
+            may_lack_bindings: false,
+            needs_rebind: false,
+            is_claiming,
+            is_closed: false,
+        }
+    }
+
+    /// Counts a consumer before it starts, because the broker may have it even after an error. Returns its number.
+    fn count_consumer(&mut self) -> u32 {
+        self.started_consumers = self.started_consumers.saturating_add(1);
+        self.started_consumers
+    }
+
+    /// Records that a consumer has started. Returns true if the queue needs its bindings again.
+    fn note_consumer(&mut self) -> bool {
+        self.is_claiming = false;
+        self.is_outdated = true;
+        std::mem::take(&mut self.may_lack_bindings)
+    }
+
+    fn note_missing_queue(&mut self) {
+        self.is_outdated = true;
+        self.may_lack_bindings = true;
+    }
+}
+
 impl RabbitDriver {
     pub(in crate::drivers::rabbitmq) fn new(
         client: Arc<Client>,
@@ -98,9 +172,9 @@ impl RabbitDriver {
             Access::Declared(spec) => &spec.stem,
             Access::Shared | Access::Claimed => &queue,
         };
-        let mut registrations = vec![client.restorer.register(&queue)?];
+        let mut registrations = vec![client.restorer().register(&queue)?];
         if let Some(chosen) = options.dead_letter_queue.as_ref().filter(|chosen| **chosen != queue) {
-            registrations.push(client.restorer.register(chosen)?);
+            registrations.push(client.restorer().register(chosen)?);
         }
         let setup = Setup::new(client.plan_dead_letters(&queue, name, &options, Some(&profile)), profile);
         Ok(Self {
@@ -188,8 +262,8 @@ impl RabbitDriver {
         if open.is_silent && open.pushed.is_empty() {
             return Err(unanswered("receive", &self.queue));
         }
-        if open.reading.minds_late_returns && open.late_returns.is_found() {
-            return Err(out_of_order(&self.client.virtual_host(), &self.queue));
+        if open.has_broken_order() {
+            return Err(out_of_order(&self.client.consuming().virtual_host(), &self.queue));
         }
         if open.reading.keeps_log {
             self.warn_about_log_growth(open);
@@ -199,7 +273,7 @@ impl RabbitDriver {
     }
 
     fn warn_about_log_growth(&self, open: &mut Subscription) {
-        let Some(bytes) = open.log_growth.check(&open.acks) else { return };
+        let Some(bytes) = open.check_log_growth() else { return };
         self.log_warning.call_once(|| {
             tracing::warn!(
                 target: LOG, queue = self.queue, megabytes = bytes / 1_000_000,
@@ -247,8 +321,8 @@ impl Driver for RabbitDriver {
             prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
             needs_checks: !is_subscriber,
-            lost_connections: self.client.consuming.lost_connections(),
-            is_outage_logged: self.client.consuming.has_just_warned(),
+            lost_connections: self.client.consuming().lost_connections(),
+            is_outage_logged: self.client.consuming().has_just_warned(),
             sorted: self.sorted_queue(&setup.profile),
             ..facts
         }
@@ -301,7 +375,7 @@ impl Driver for RabbitDriver {
     }
 
     fn claims_warning(&self, error: &Error) -> bool {
-        !is_outage(error) || !self.client.has_logged_outage.swap(true, Ordering::Relaxed)
+        !is_outage(error) || self.client.claim_outage_warning()
     }
 
     fn set_in_use(&self, token: &Token, in_use: bool) -> bool {
@@ -343,9 +417,9 @@ impl Driver for RabbitDriver {
         self.state().is_closed = true;
         self.state().registrations.clear();
         if !matches!(self.access, Access::Shared) {
-            self.client.restorer.release(&self.queue);
+            self.client.restorer().release(&self.queue);
         }
-        self.set_vigil(None); // it may hold the lock while it waits for a silent node
+        self.stop_vigil(); // it may hold the lock while it waits for a silent node
         let end = async {
             let _guard = self.changing.lock().await;
             self.end().await
@@ -353,71 +427,3 @@ impl Driver for RabbitDriver {
         tokio::join!(end, Box::pin(self.end_crash_counting())).0
     }
 }
-
-// JOINED: The facts about a source that outlive its channels.
-
-/// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
-struct State {
-    setup: Arc<Setup>,
-    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
-    registrations: Vec<Registration>,
-    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
-    vigil: Option<AbortOnDropHandle<()>>,
-    /// The number of names that a subscription has given up.
-    renamed: u64,
-    /// The number of consumers that this source has ever started.
-    started_consumers: u32,
-    handler_name: Option<String>,
-    /// True if the queue may have been replaced by the time that the next channel opens.
-    is_outdated: bool,
-    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
-    may_lack_bindings: bool,
-    /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
-    needs_rebind: bool,
-    /// True if the last inspection has found the arguments of the queue.
-    sees_arguments: bool,
-    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
-    /// the queue for the lost connection.
-    is_claiming: bool,
-    is_closed: bool,
-}
-
-impl State {
-    fn new(setup: Arc<Setup>, registrations: Vec<Registration>, is_claiming: bool) -> Self {
-        Self {
-            sees_arguments: setup.profile.is_revealed(),
-            setup,
-            registrations,
-            vigil: None,
-            renamed: 0,
-            started_consumers: 0,
-            handler_name: None,
-            is_outdated: false,
-            may_lack_bindings: false,
-            needs_rebind: false,
-            is_claiming,
-            is_closed: false,
-        }
-    }
-
-    /// Counts a consumer before it starts, because the broker may have it even after an error. Returns its number.
-    fn count_consumer(&mut self) -> u32 {
-        self.started_consumers = self.started_consumers.saturating_add(1);
-        self.started_consumers
-    }
-
-    /// Records that a consumer has started. Returns true if the queue needs its bindings again.
-    fn note_consumer(&mut self) -> bool {
-        self.is_claiming = false;
-        self.is_outdated = true;
-        std::mem::take(&mut self.may_lack_bindings)
-    }
-
-    fn note_missing_queue(&mut self) {
-        self.is_outdated = true;
-        self.may_lack_bindings = true;
-    }
-}
-
-
-

@@ -90,7 +90,7 @@ impl FailingMarker {
     }
 
     /// Without the marker, the verdict of the tools is only unknown. The consumer logs its failures anyway.
-    pub(in crate::drivers::rabbitmq) async fn declare(&self, client: &Client, queue: &str) {
+    pub(super) async fn declare(&self, client: &Client, queue: &str) {
         let declared = within(&SystemClock, LIMIT, request(client, queue)).await;
         let Err(error) = declared.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION))) else {
             return;

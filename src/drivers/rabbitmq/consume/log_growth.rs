@@ -25,7 +25,7 @@ impl LogGrowth {
     /// Returns about the number of bytes that have passed the oldest message, if they are many and that message waits.
     ///
     /// A long call holds the log, too, but it is healthy, and ends by itself.
-    pub(in crate::drivers::rabbitmq) fn check(&mut self, acks: &Acks) -> Option<u64> {
+    pub(super) fn check(&mut self, acks: &Acks) -> Option<u64> {
         let (tag, passed) = (*acks.unsettled.keys().next()?, acks.acks_since_oldest()?);
         if self.oldest.0 != tag {
             self.oldest = (tag, passed);

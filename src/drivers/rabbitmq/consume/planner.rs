@@ -27,7 +27,6 @@ use crate::drivers::rabbitmq::rules::consumer_timeout;
 use crate::engine::Credit;
 use crate::source::Prefetch;
 
-
 /// The highest prefetch of a fixed consumer, unless its first fetch needs more.
 const FIXED_PREFETCH: usize = 250;
 
@@ -101,15 +100,15 @@ pub(super) struct LastTimeout {
 /// The facts that a [`Planner`] does not follow by itself.
 #[derive(Clone, Copy)]
 pub(super) struct Situation<'a> {
-    pub(in crate::drivers::rabbitmq) profile: &'a Profile,
-    pub(in crate::drivers::rabbitmq) acks: &'a Acks,
+    pub(super) profile: &'a Profile,
+    pub(super) acks: &'a Acks,
     /// True if messages have arrived, and were not fetched.
     pub(super) has_pushed: bool,
     /// True if some of those exceed the limit in bytes.
     pub(super) has_overflow: bool,
     /// The most unsettled deliveries that a pushed message can have. `None` before the first one arrives.
-    pub(in crate::drivers::rabbitmq) failures: Option<u32>,
-    pub(in crate::drivers::rabbitmq) now: Instant,
+    pub(super) failures: Option<u32>,
+    pub(super) now: Instant,
 }
 
 /// The next change of the consumers.
@@ -150,11 +149,7 @@ pub(super) enum Reason {
 
 /// Follows the channel.
 impl Planner {
-    pub(in crate::drivers::rabbitmq) fn new(
-        tenure: Tenure,
-        timeout: Option<LastTimeout>,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new(tenure: Tenure, timeout: Option<LastTimeout>, now: Instant) -> Self {
         Self {
             tenure,
             keeps_order: false,
@@ -171,12 +166,12 @@ impl Planner {
         }
     }
 
-    pub(in crate::drivers::rabbitmq) fn decide(&mut self, tenure: Tenure) {
+    pub(super) fn decide(&mut self, tenure: Tenure) {
         self.tenure = tenure;
     }
 
     /// Adopts the needs of the program. Call this before a consumer starts.
-    pub(in crate::drivers::rabbitmq) fn follow(&mut self, limits: Prefetch, profile: &Profile) {
+    pub(super) fn follow(&mut self, limits: Prefetch, profile: &Profile) {
         self.keeps_order = limits.ordered || !self.tenure.can_requeue();
         let limits = limits.with_ordered(self.keeps_order);
         self.own_timeout = consumer_timeout::own_timeout(profile.declaration.as_ref(), limits)
@@ -216,7 +211,7 @@ impl Planner {
 
 /// Answers questions.
 impl Planner {
-    pub(in crate::drivers::rabbitmq) fn tenure(&self) -> Tenure {
+    pub(super) fn tenure(&self) -> Tenure {
         self.tenure
     }
 
@@ -244,7 +239,7 @@ impl Planner {
         self.may_have_returns
     }
 
-    pub(in crate::drivers::rabbitmq) fn limit(&self) -> usize {
+    pub(super) fn limit(&self) -> usize {
         self.limit
     }
 
@@ -253,7 +248,7 @@ impl Planner {
     }
 
     /// Returns the number of further messages that the broker may push.
-    pub(in crate::drivers::rabbitmq) fn credit(&self, acks: &Acks) -> usize {
+    pub(super) fn credit(&self, acks: &Acks) -> usize {
         if self.is_consuming() { self.limit.saturating_sub(acks.open_after(self.before)) } else { 0 }
     }
 
@@ -270,7 +265,7 @@ impl Planner {
     /// A quorum queue takes back the messages that cross a cancel. It may delay them, and they would be out of order with
     /// other returned ones. Before RabbitMQ 4.3, it may also shuffle them, or put them at its end.
     pub(super) fn minds_crossing(&self, profile: &Profile) -> bool {
-        let may_reorder = self.may_have_returns || profile.requeue_round() == Round::Small;
+        let may_reorder = self.may_have_returns || Round::of(profile) == Round::Small;
         profile.delays_requeues() || self.keeps_order && may_reorder
     }
 
@@ -316,11 +311,7 @@ impl Planner {
     }
 
     /// Returns the next step, and the limits for the pushed messages.
-    pub(in crate::drivers::rabbitmq) fn next(
-        &mut self,
-        demand: Credit,
-        situation: Situation<'_>,
-    ) -> (Step, Prefetch) {
+    pub(super) fn next(&mut self, demand: Credit, situation: Situation<'_>) -> (Step, Prefetch) {
         self.follow(demand.limits, situation.profile);
         let allowed = self.allow(demand, situation);
         let step = match self.tenure {
@@ -353,7 +344,7 @@ impl Planner {
         if limits.ordered
             && self.tenure == Tenure::Free
             && let Some(returnable) =
-                self.round_time.and_then(|time| profile.requeue_round().highest_prefetch(time))
+                self.round_time.and_then(|time| Round::of(profile).highest_prefetch(time))
         {
             count = count.min(returnable.saturating_add(acks.held()));
             limits.messages = limits.messages.min(returnable);

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use crate::drivers::rabbitmq::inspect::profile::{Kind, NEW_QUORUM_QUEUES, Profile};
+
 /// The number of requeues that a channel passes on one by one. It leaves room for some acks.
 pub(super) const SMALL_ROUND: usize = 24;
 
@@ -15,7 +17,7 @@ pub(super) const LONGEST_REQUEUE: Duration = Duration::from_secs(4);
 
 /// The requeues that a queue keeps in order if they are sent at once.
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::drivers::rabbitmq) enum Round {
+pub(super) enum Round {
     /// Any number, because a classic queue puts each message back in its place.
     Unlimited,
     /// A small round, and then any number of one consumer.
@@ -25,8 +27,16 @@ pub(in crate::drivers::rabbitmq) enum Round {
 }
 
 impl Round {
+    pub(super) fn of(profile: &Profile) -> Self {
+        match profile.kind {
+            Kind::Classic => Self::Unlimited,
+            _ if profile.is_since(NEW_QUORUM_QUEUES) => Self::PerConsumer,
+            _ => Self::Small,
+        }
+    }
+
     /// Returns the number of messages in the next round. `consumers` has the consumer of each remaining one.
-    pub(in crate::drivers::rabbitmq) fn length(self, consumers: impl ExactSizeIterator<Item = u64>) -> usize {
+    pub(super) fn length(self, consumers: impl ExactSizeIterator<Item = u64>) -> usize {
         let small = consumers.len().min(SMALL_ROUND);
         match self {
             Self::Unlimited => consumers.len(),

@@ -9,7 +9,7 @@ use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::message::write_table;
 use crate::drivers::rabbitmq::publish::publisher::Target;
-use crate::drivers::rabbitmq::rules::retry_marker::{MOST_TEXTS, name, spec};
+use crate::drivers::rabbitmq::rules::retry_marker::{MOST_TEXTS, spec};
 use crate::engine::EditMarker;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -36,11 +36,11 @@ impl Client {
         let (texts, last_tag) = channel.answer(STORE, take(channel, marker)).await?;
         let edited = edit(&texts).map(Message::new);
         if let Some(message) = &edited {
-            match self.publisher.publish_copy(Target::Queue(marker), message).await {
+            match self.publisher().publish_copy(Target::Queue(marker), message).await {
                 // Another process has found the queue empty while this one held its message.
                 Err(error) if error.kind() == ErrorKind::Unroutable => {
                     declare(channel, marker).await?;
-                    self.publisher.publish_copy(Target::Queue(marker), message).await?;
+                    self.publisher().publish_copy(Target::Queue(marker), message).await?;
                 }
                 published => published?,
             }
@@ -55,21 +55,6 @@ impl Client {
             tracing::debug!(target: LOG, queue = marker, error = %Escaped(Chain(&error)), "the marker stays for other sources, or expires");
         }
         Ok(())
-    }
-
-    /// Deletes the marker of a queue, if it has one and the user may. Otherwise, the marker expires.
-    pub(in crate::drivers::rabbitmq) async fn delete_retry_marker(
-        &self,
-        operation: &'static str,
-        queue: &str,
-    ) -> Result<()> {
-        let Some(marker) = name(queue) else { return Ok(()) };
-        let delete =
-            async |channel: &Channel| channel.queue_delete(marker.as_str().into(), Default::default()).await;
-        match self.on_channel(operation, delete).await {
-            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => Ok(()),
-            deleted => deleted.map(drop),
-        }
     }
 }
 

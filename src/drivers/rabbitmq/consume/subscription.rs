@@ -1,10 +1,10 @@
 //! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
-use std::collections::BTreeMap;
 
 use futures::task::AtomicWaker;
 use futures::{FutureExt, StreamExt};
@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acks::{Acks, Burst};
-use super::log_growth::LogGrowth;
 use super::consumer_mode::Tenure;
+use super::log_growth::LogGrowth;
 use super::planner::{LastTimeout, Planner, Situation};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
@@ -29,14 +29,10 @@ use crate::drivers::rabbitmq::message::{broker_count, received};
 use crate::drivers::rabbitmq::rules::ReadFrom;
 use crate::drivers::rabbitmq::rules::late_returns::LateReturns;
 use crate::drivers::rabbitmq::rules::pushed::Pushed;
+use crate::engine::log;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::engine::log;
 use crate::source::{Cause, Destination};
-
-
-
-
 
 /// Acks wait for others, so that one frame acks many. They are sent after this time, or when they are a quarter of the
 /// messages that the broker may push.
@@ -52,11 +48,11 @@ const SHARED_BLAME: u32 = Message::SUSPICIOUS;
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Token {
     pub(super) generation: u64,
-    pub(in crate::drivers::rabbitmq) tag: u64,
+    pub(super) tag: u64,
     /// The number of the consumer that has received the message, or 0 after `basic.get`.
-    pub(in crate::drivers::rabbitmq) consumer: u64,
+    pub(super) consumer: u64,
     /// The message, if a plain requeue would do harm.
-    pub(in crate::drivers::rabbitmq) kept: Option<Message>,
+    pub(super) kept: Option<Message>,
     /// True for a copy, which has reached the queue with another routing key than the original.
     pub(super) is_rerouted: bool,
     /// True if the message is redelivered, no requeue of this source explains that, and the broker has not counted it.
@@ -67,16 +63,16 @@ pub(in crate::drivers::rabbitmq) struct Token {
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
     /// See [`is_requeued_as_copy`].
-    pub(in crate::drivers::rabbitmq) safe_requeues: u32,
+    pub(super) safe_requeues: u32,
     /// See [`dead_letter_limit`](crate::drivers::rabbitmq::inspect::profile::Profile::dead_letter_limit).
-    pub(in crate::drivers::rabbitmq) dead_letter_limit: Option<i64>,
-    pub(in crate::drivers::rabbitmq) has_dead_letters: bool,
+    pub(super) dead_letter_limit: Option<i64>,
+    pub(super) has_dead_letters: bool,
     /// True if even a queue that is taken for a classic one may count deliveries. On RabbitMQ, the count of such a message
     /// comes from its publisher.
     pub(super) may_count_deliveries: bool,
     pub(super) sees_arguments: bool,
     /// See [`Profile::cancels_late_consumers`].
-    pub(in crate::drivers::rabbitmq) cancels_late_consumers: bool,
+    pub(super) cancels_late_consumers: bool,
     /// See [`Profile::keeps_log_behind_oldest`].
     pub(super) keeps_log: bool,
     /// True for a keyed queue to which a policy can give delayed retries.
@@ -92,14 +88,14 @@ struct Deliveries {
 }
 
 /// The place for the subscription of a source.
-pub(in crate::drivers::rabbitmq) enum Slot {
+pub(super) enum Slot {
     /// Has the last timeout, from which the next channel learns.
     Empty(Option<LastTimeout>),
     Open(Box<Subscription>),
 }
 
 impl Slot {
-    pub(in crate::drivers::rabbitmq) fn open(&mut self) -> Option<&mut Subscription> {
+    pub(super) fn open(&mut self) -> Option<&mut Subscription> {
         match self {
             Self::Empty(_) => None,
             Self::Open(open) => Some(open),
@@ -107,7 +103,7 @@ impl Slot {
     }
 
     /// Empties the slot. Dropping the result closes the channel, so the broker requeues its messages.
-    pub(in crate::drivers::rabbitmq) fn take(&mut self) -> Option<Box<Subscription>> {
+    pub(super) fn take(&mut self) -> Option<Box<Subscription>> {
         let timeout = self.last_timeout();
         match std::mem::replace(self, Self::Empty(timeout)) {
             Self::Empty(_) => None,
@@ -121,7 +117,7 @@ impl Slot {
         Planner::new(tenure, self.last_timeout(), SystemClock.now())
     }
 
-    pub(in crate::drivers::rabbitmq) fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         drop(self.take());
     }
 
@@ -153,29 +149,29 @@ impl Slot {
 pub(super) struct Subscription {
     /// Distinguishes channels, because tags start again on each.
     generation: u64,
-    pub(in crate::drivers::rabbitmq) channel: Channel,
+    pub(super) channel: Channel,
     /// Has the tags of `pushed`, too.
-    pub(in crate::drivers::rabbitmq) acks: Acks,
+    pub(super) acks: Acks,
     pub(super) pushed: Pushed<Token>,
-    pub(in crate::drivers::rabbitmq) last_deliveries: LastDeliveries,
-    pub(super) late_returns: LateReturns,
-    pub(in crate::drivers::rabbitmq) log_growth: LogGrowth,
+    last_deliveries: LastDeliveries,
+    late_returns: LateReturns,
+    log_growth: LogGrowth,
     /// The unsettled deliveries of the last message that arrived.
     last_failures: Option<u32>,
     pub(super) planner: Planner,
     /// True while the queue does not answer its probes.
-    pub(in crate::drivers::rabbitmq) is_silent: bool,
+    pub(super) is_silent: bool,
     queue: String,
-    pub(in crate::drivers::rabbitmq) reading: Reading,
-    pub(in crate::drivers::rabbitmq) burst: Burst,
+    pub(super) reading: Reading,
+    burst: Burst,
     /// Oldest first. There are several only while one replaces another.
     consumers: Vec<Deliveries>,
     /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
     ended: Option<Error>,
     /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
-    pub(super) is_starting: bool,
+    is_starting: bool,
     /// The number of requeued messages that have not arrived again, and that no other source had returned before.
-    pub(super) own_returns: usize,
+    own_returns: usize,
     /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one is left.
     pub(super) has_own_returns_back: bool,
     limit_warning: Once,
@@ -205,7 +201,7 @@ impl Wake for Signals {
 }
 
 impl Subscription {
-    pub(in crate::drivers::rabbitmq) fn new(
+    pub(super) fn new(
         channel: Channel,
         queue: String,
         reading: Reading,
@@ -242,8 +238,14 @@ impl Subscription {
         }
     }
 
+    /// Stops collecting messages until [`add`](Self::add). Returns the channel on which to start the consumer.
+    pub(super) fn begin_consumer(&mut self) -> Channel {
+        self.is_starting = true;
+        self.channel.clone()
+    }
+
     /// Adds a consumer, whose start `took` this long.
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
+    pub(super) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
         self.send_acks();
         self.planner.note_consumer(priority, took, &self.acks);
         self.events += 1;
@@ -275,7 +277,7 @@ impl Subscription {
     }
 
     /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
-    pub(in crate::drivers::rabbitmq) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
+    pub(super) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
         let mut tags = Vec::new();
         for Deliveries { consumer, is_cancelled, .. } in &mut self.consumers {
             if stays != Some(&consumer.tag()) && !std::mem::replace(is_cancelled, true) {
@@ -285,7 +287,7 @@ impl Subscription {
         tags
     }
 
-    pub(in crate::drivers::rabbitmq) fn consumers(&self) -> usize {
+    pub(super) fn consumers(&self) -> usize {
         self.consumers.len()
     }
 
@@ -309,12 +311,12 @@ impl Subscription {
     }
 
     /// Returns the number of further messages that the broker may push.
-    pub(in crate::drivers::rabbitmq) fn credit(&self) -> usize {
+    pub(super) fn credit(&self) -> usize {
         self.planner.credit(&self.acks)
     }
 
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
-    pub(in crate::drivers::rabbitmq) fn collect(&mut self) -> Option<&Error> {
+    pub(super) fn collect(&mut self) -> Option<&Error> {
         if let Some(refusal) = self.channel.refusal() {
             return Some(self.ended.insert(classify("receive", &refusal)));
         }
@@ -362,11 +364,11 @@ impl Subscription {
     /// Returns the most unsettled deliveries that a pushed message can have, or `None` before the first one arrives.
     ///
     /// Returned messages come first, so those that are still on their way have no more than the last one.
-    pub(in crate::drivers::rabbitmq) fn failures(&self) -> Option<u32> {
+    pub(super) fn failures(&self) -> Option<u32> {
         self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
     }
 
-    pub(in crate::drivers::rabbitmq) fn accept(&mut self, delivery: Delivery, consumer: u64) {
+    pub(super) fn accept(&mut self, delivery: Delivery, consumer: u64) {
         let Reading { safe_requeues, has_dead_letters, .. } = self.reading;
         let tenure = self.planner.tenure();
         self.events += 1;
@@ -437,10 +439,7 @@ impl Subscription {
     /// Returns a future that ends when the broker has processed all earlier frames of the channel.
     ///
     /// Its command repeats the current prefetch, because LavinMQ applies it to running consumers, too.
-    pub(in crate::drivers::rabbitmq) fn round_trip(
-        &self,
-        operation: &'static str,
-    ) -> impl Future<Output = Result<()>> + use<> {
+    pub(super) fn round_trip(&self, operation: &'static str) -> impl Future<Output = Result<()>> + use<> {
         let channel = self.channel.clone();
         let prefetch = self.planner.limit().max(1) as u16;
         async move { channel.answer(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
@@ -450,13 +449,35 @@ impl Subscription {
         self.collect().is_some()
     }
 
+    /// Returns true if a keyed queue has redelivered a message after a later one of its key.
+    pub(super) fn has_broken_order(&self) -> bool {
+        self.reading.minds_late_returns && self.late_returns.is_found()
+    }
+
+    /// Returns about how many bytes the queue keeps on disk because of a message that waits here, if they are many.
+    pub(super) fn check_log_growth(&mut self) -> Option<u64> {
+        self.log_growth.check(&self.acks)
+    }
+
+    /// Returns how long to wait for the queue to process the last settlements, before the channel may close.
+    pub(super) fn settling_time(&self) -> Option<Duration> {
+        // The next redrive or purge ends after the number of dead letters that the queue reports.
+        let must_arrive = self.burst.is_long() || self.reading.has_dead_letters;
+        self.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
+    }
+
+    /// Logs the messages that the broker has dead-lettered at their delivery limit. Call this after closing the channel.
+    pub(super) fn log_last_deliveries(&self, destination: &Destination) {
+        self.last_deliveries.log_unsettled(&self.queue, destination, &self.acks);
+    }
+
     /// Waits until `is_done`, or until the broker has ended the consumer.
     pub(super) fn poll_until(&mut self, context: &Context<'_>, is_done: impl Fn(&Self) -> bool) -> Poll<()> {
         self.signals.fetching.register(context.waker());
         if self.has_ended() || is_done(self) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    pub(in crate::drivers::rabbitmq) fn has(&self, token: &Token) -> bool {
+    pub(super) fn has(&self, token: &Token) -> bool {
         self.generation == token.generation && self.acks.unsettled.contains_key(&token.tag)
     }
 
@@ -514,8 +535,15 @@ impl Subscription {
         self.send_acks();
     }
 
-    pub(in crate::drivers::rabbitmq) fn requeue(&mut self, tag: u64) {
+    pub(super) fn requeue(&mut self, tag: u64) {
         self.nack(tag, true);
+    }
+
+    /// Like [`requeue`](Self::requeue), and expects the redelivery, so that it is not taken for the sign of a crash.
+    pub(super) fn requeue_and_expect(&mut self, token: &Token) {
+        self.own_returns += usize::from(!token.is_returned_by_other);
+        self.has_own_returns_back = false;
+        self.requeue(token.tag);
     }
 
     /// Passes a message to the dead-letter exchange of its queue. Without one, the broker deletes it.
@@ -530,7 +558,7 @@ impl Subscription {
     }
 
     /// Lets this source fetch a message again. It stays unsettled for the broker.
-    pub(in crate::drivers::rabbitmq) fn restore(&mut self, message: &Message, token: &Token) {
+    pub(super) fn restore(&mut self, message: &Message, token: &Token) {
         self.acks.set_in_use(token.tag, false);
         self.pushed.restore(message.clone().put_back(), token.clone(), |other| other.tag < token.tag);
         self.signals.fetching.wake();
@@ -594,17 +622,12 @@ async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
     }
 }
 
-// JOINED: Remembers the deliveries that have reached the delivery limit. Closing their channel dead-letters the unsettled ones.
-// JOINED:
-// JOINED: A requeue does not count since RabbitMQ 4.3, and before that, a copy replaces it in time. But if that copy is refused,
-// JOINED: the message stays unsettled until the channel closes.
-
 /// The id and the attempt of each such delivery, by its tag. Some may be settled already.
 #[derive(Default)]
 pub(super) struct LastDeliveries(BTreeMap<u64, (String, u32)>);
 
 impl LastDeliveries {
-    pub(in crate::drivers::rabbitmq) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
+    pub(super) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
         // Settled ones are removed here, so that an ack costs nothing more.
         if self.0.len() > 2 * acks.unsettled.len() {
             self.0.retain(|tag, _| acks.unsettled.contains_key(tag));
@@ -622,6 +645,3 @@ impl LastDeliveries {
         }
     }
 }
-
-
-

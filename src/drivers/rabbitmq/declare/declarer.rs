@@ -16,14 +16,17 @@ use lapin::{Consumer, ExchangeKind};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::drivers::rabbitmq::connect::difference::{is_conflict, is_type_conflict};
 use crate::broker::topology::{DECLARE, QueueSpec};
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count;
-use crate::drivers::rabbitmq::connect::channel::{ANSWER_LIMIT, Channel};
+use crate::drivers::rabbitmq::connect::ANSWER_LIMIT;
+use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
-use crate::drivers::rabbitmq::connect::errors::{classify, has_failed_to_start, is_unavailable, lacks_permission};
+use crate::drivers::rabbitmq::connect::count::count;
+use crate::drivers::rabbitmq::connect::difference::{is_conflict, is_type_conflict};
+use crate::drivers::rabbitmq::connect::errors::{
+    classify, has_failed_to_start, is_unavailable, lacks_permission,
+};
 use crate::drivers::rabbitmq::connect::login::GetConfig;
 use crate::drivers::rabbitmq::message::{short, write_table};
 use crate::drivers::rabbitmq::restore::lock::{self, Attempt, Locking, lock_of, needs_lock};
@@ -31,8 +34,6 @@ use crate::drivers::rabbitmq::restore::{Declared, Object, Protocol, Requests, Vi
 use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
-
-
 
 /// The most locks that a process holds or tries at once. The broker gives up on each queue that it cannot start within 5 s.
 const CONCURRENT_LOCKS: usize = 8;

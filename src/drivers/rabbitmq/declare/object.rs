@@ -4,14 +4,15 @@ use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 
-use crate::drivers::rabbitmq::connect::difference::{Current, Difference, is_conflict};
-use crate::broker::topology::{BindingSpec, Conflict, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology};
+use crate::broker::topology::{
+    BindingSpec, Conflict, DECLARE, Destination, ExchangeSpec, QueueSpec, Topology,
+};
 use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::difference::{Current, Difference, is_conflict};
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::restore::Object;
 use crate::error::{Chain, Error, ErrorKind};
 use crate::message::{HeaderValue, Headers};
-
 
 impl Object {
     /// Returns the objects of a topology, with the bindings last.

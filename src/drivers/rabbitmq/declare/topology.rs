@@ -1,54 +1,48 @@
 //! Creates and removes queues, exchanges and bindings, and notes them for the restorer.
 
 use super::declarer::Session;
-use crate::drivers::rabbitmq::connect::difference::{Difference, is_conflict};
 use crate::broker::backend::Binding;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, QueueSpec, Topology};
 use crate::codec::queue::dead_letter_queue;
-use crate::drivers::rabbitmq::client::{COMMAND_LIMIT, Client};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::difference::{Difference, is_conflict};
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
+use crate::drivers::rabbitmq::delay::Found;
 use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, unsuitable};
 use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_after};
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::drivers::rabbitmq::message::{short, write_table};
 use crate::drivers::rabbitmq::restore::{Object, Via};
+use crate::drivers::rabbitmq::rules::retry_marker;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
-use crate::error::{Error, ErrorKind, Result, Chain};
+use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::source::Risk;
-use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::delay::Found;
 
 const CREATE: &str = "create queue";
 
-impl Client {
-    pub(in crate::drivers::rabbitmq) fn session(&self, operation: &'static str) -> Session<'_> {
-        self.declarer.session(operation, COMMAND_LIMIT)
-    }
+const DELETE: &str = "delete queue";
 
+impl Client {
     /// Returns the connection for declaring a quorum queue. Without a source, no consumer needs protection.
     fn connection_for_quorum_queue(&self) -> Via {
-        if self.restorer.has_sources() { Via::Separate } else { Via::Consuming }
-    }
-
-    /// Returns true for a queue of this program's topology.
-    pub(in crate::drivers::rabbitmq) fn has_declared(&self, queue: &str) -> bool {
-        self.restorer.with_record(|record| record.queue(queue).is_some())
+        if self.restorer().has_sources() { Via::Separate } else { Via::Consuming }
     }
 
     /// Declares a topology, and remembers each object that the broker accepts.
     pub(in crate::drivers::rabbitmq) async fn declare_topology(&self, topology: &Topology) -> Result<()> {
-        self.restorer.catch_up().await?;
+        self.restorer().catch_up().await?;
         let mut session = self.session(DECLARE);
         for object in Object::all_of(topology) {
             if let Object::Queue(queue) = &object {
-                self.restorer.add(Object::Queue(self.declare_queue(&mut session, queue, topology).await?));
+                self.restorer().add(Object::Queue(self.declare_queue(&mut session, queue, topology).await?));
                 continue;
             }
-            let via = self.restorer.connection_for(&object);
+            let via = self.restorer().connection_for(&object);
             session.declare(via, &object).await?.map_err(|error| object.explain(error))?;
-            self.restorer.add(object);
+            self.restorer().add(object);
         }
         session.end().await;
         Ok(())
@@ -56,9 +50,10 @@ impl Client {
 
     /// Creates a queue and its dead-letter queue, or accepts existing ones with other settings.
     pub(in crate::drivers::rabbitmq) async fn create_queue(&self, queue: &str) -> Result<()> {
-        self.create_with_dead_letters(self.restorer.with_record(|record| record.own_settings(queue)), |_| {
-            Ok(())
-        })
+        self.create_with_dead_letters(
+            self.restorer().with_record(|record| record.own_settings(queue)),
+            |_| Ok(()),
+        )
         .await
     }
 
@@ -70,8 +65,8 @@ impl Client {
             existing.obstacle_to_keys().map_or(Ok(()), |obstacle| Err(unsuitable(queue, obstacle)))
         })
         .await?;
-        self.restorer.with_record(|record| record.keyed.insert(queue.to_owned()));
-        self.priorities.forget(queue);
+        self.restorer().with_record(|record| record.add_keyed(queue));
+        self.priorities().forget(queue);
         if is_verified { self.mark_keyed(CREATE, queue).await } else { Ok(()) }
     }
 
@@ -81,7 +76,7 @@ impl Client {
         queue: QueueSpec,
         mut check: impl FnMut(&Profile) -> Result<()>,
     ) -> Result<()> {
-        self.restorer.prepare_creation(&queue.name).await?;
+        self.restorer().prepare_creation(&queue.name).await?;
         let dead_letters = standard_queue(&dead_letter_queue(&queue.name));
         // A new queue can get dead letters at once. An existing one can be refused, which must leave nothing behind.
         let is_new = !self.may_exist(CREATE, &queue.name).await?;
@@ -134,7 +129,7 @@ impl Client {
             Some(profile) => profile.declaration.as_ref().and_then(|found| found.own_settings(queue)),
             None => Some(wanted.clone()),
         };
-        self.restorer.with_record(|record| record.calls.add_queue(queue, own_settings));
+        self.restorer().with_record(|record| record.calls().add_queue(queue, own_settings));
         let Some(profile) = existing else { return };
         if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
             return;
@@ -148,7 +143,7 @@ impl Client {
         // The user of a source may lack the permission to see the arguments, and could not warn of a limit that nobody chose.
         let mut hazards = hazards_of(self, queue, &profile).into_iter();
         if let Some(hazard) = hazards.find(|hazard| hazard.risk == Risk::DefaultDeliveryLimit) {
-            self.risks.report_at_creation(queue, hazard);
+            self.risks().report_at_creation(queue, hazard);
         }
     }
 
@@ -167,8 +162,8 @@ impl Client {
         &self,
         Binding { queue, exchange, pattern }: Binding<'_>,
     ) -> Result<()> {
-        self.restorer.prepare_exchange(exchange).await?;
-        self.restorer.catch_up_on_queue(queue).await?;
+        self.restorer().prepare_exchange(exchange).await?;
+        self.restorer().catch_up_on_queue(queue).await?;
         self.look_up("bind", queue).await?;
         let binding = Object::Binding(BindingSpec::queue(queue, exchange, pattern));
         let mut session = self.session("bind");
@@ -179,31 +174,31 @@ impl Client {
             }
             bound => bound?,
         }
-        self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
+        self.restorer().with_record(|record| record.calls().add_binding(queue, exchange, pattern));
         self.compare_exchange(&mut session, exchange).await
     }
 
     /// Creates a durable topic exchange, unless a topology has described this one.
     async fn create_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
-        if let Some(described) = self.restorer.with_record(|record| record.exchange(exchange).cloned()) {
+        if let Some(described) = self.restorer().with_record(|record| record.exchange(exchange).cloned()) {
             return session.declare(Via::Separate, &Object::Exchange(described)).await?;
         }
         session.declare(Via::Consuming, &Object::Exchange(ExchangeSpec::topic(exchange))).await??;
-        self.restorer.with_record(|record| record.calls.add_exchange(exchange, true));
+        self.restorer().with_record(|record| record.calls().add_exchange(exchange, true));
         Ok(())
     }
 
     /// Finds out once if an existing exchange has the settings of `bind`. Usually, an earlier process has created it.
     async fn compare_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
-        let is_known = self.restorer.with_record(|record| {
-            record.exchange(exchange).is_some() || record.calls.owns_exchange(exchange).is_some()
+        let is_known = self.restorer().with_record(|record| {
+            record.exchange(exchange).is_some() || record.calls().owns_exchange(exchange).is_some()
         });
         if is_known || exchange.starts_with("amq.") || !Difference::is_safe_for(exchange) {
             return Ok(());
         }
         match self.create_exchange(session, exchange).await {
             Err(error) if error.kind() == ErrorKind::Refused => {
-                self.restorer.with_record(|record| record.calls.add_exchange(exchange, false));
+                self.restorer().with_record(|record| record.calls().add_exchange(exchange, false));
                 Ok(())
             }
             compared => compared,
@@ -217,10 +212,10 @@ impl Client {
     ) -> Result<()> {
         let plain = BindingSpec::queue(queue, exchange, pattern);
         self.remove_binding(&plain).await?;
-        for variant in self.restorer.with_record(|record| record.variants_of(&plain)) {
+        for variant in self.restorer().with_record(|record| record.variants_of(&plain)) {
             if let Err(error) = self.remove_binding(&variant).await {
                 // The next call needs its arguments.
-                self.restorer.with_record(|record| record.add(Object::Binding(variant)));
+                self.restorer().with_record(|record| record.add(Object::Binding(variant)));
                 return Err(error);
             }
         }
@@ -228,7 +223,7 @@ impl Client {
     }
 
     async fn remove_binding(&self, binding: &BindingSpec) -> Result<()> {
-        self.restorer.forget_binding(binding).await;
+        self.restorer().forget_binding(binding).await;
         let queue = binding.destination.name().into();
         let arguments = write_table(&binding.arguments)?;
         let unbind = async |channel: &Channel| {
@@ -238,25 +233,7 @@ impl Client {
         };
         self.on_channel("unbind", unbind).await
     }
-}
 
-/// Adds the permissions to the refusal of a new queue. The broker names only the first one that is missing.
-fn creation_forbidden(queue: &QueueSpec, refusal: Error) -> Error {
-    let name = queue.name();
-    let needs = match dead_letter_queue(name) {
-        own if own == name => "`configure` on it".to_owned(),
-        dead_letters => format!(
-            "`configure` and `read` on it, and `write` on `amq.default`, through which the broker moves its dead \
-             letters to {dead_letters:?}"
-        ),
-    };
-    let text = format!("the user lacks a permission to create {queue}; grant {needs}");
-    Error::new(ErrorKind::Refused, CREATE).with_message(text).with_transient(false).with_source(refusal)
-}
-
-// JOINED: Declares a queue in the safest of its [variants](QueueSpec::variants) that the broker accepts.
-
-impl Client {
     /// Declares a queue of a topology, and the dead-letter queue of its defaults. Returns the variant that the broker has.
     pub(super) async fn declare_queue(
         &self,
@@ -321,7 +298,7 @@ impl Client {
             }
             Err((variant, error)) => return Err(Object::Queue(variant.clone()).explain(error)),
         };
-        self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+        self.restorer().with_record(|record| record.calls().add_queue(name, own_settings));
         Ok(true)
     }
 
@@ -336,7 +313,7 @@ impl Client {
         loop {
             let variant = &variants[place];
             let object = Object::Queue(variant.clone());
-            let Err(error) = session.declare(self.restorer.connection_for(&object), &object).await? else {
+            let Err(error) = session.declare(self.restorer().connection_for(&object), &object).await? else {
                 return Ok(Ok(variant));
             };
             place += 1;
@@ -345,6 +322,58 @@ impl Client {
             }
         }
     }
+
+    /// Deletes a queue, and first its wait queues, whose messages would reach the next queue of this name.
+    pub(in crate::drivers::rabbitmq) async fn delete_queue(&self, queue: &str) -> Result<()> {
+        // This waits for the restorer, which may need the lock.
+        self.restorer().forget_queue(queue).await;
+        let mut session = self.session(DELETE);
+        session.lock(Via::Consuming, queue).await?;
+        let waits = match self.find_wait_queues(DELETE, queue).await {
+            // Newer releases show them only to a user who may use them.
+            Err(error) if lacks_permission(&error) => Found::new(queue),
+            found => found?,
+        };
+        for wait in &waits.queues {
+            delete(&mut session, wait).await.map_err(|error| error.with_context("wait queue", wait))?;
+        }
+        self.accepted().remove(queue);
+        delete(&mut session, queue).await?;
+        self.priorities().forget(queue);
+        match session.delete_exchanges(&waits.exchanges).await {
+            // Such a user has found no wait queue, either.
+            Err(error) if lacks_permission(&error) => {}
+            deleted => deleted?,
+        }
+        session.end().await;
+        self.delete_retry_marker(DELETE, queue).await?;
+        self.unmark_keyed(DELETE, queue).await
+    }
+
+    /// Deletes the retry marker of a queue, if it has one and the user may. Otherwise, the marker expires.
+    async fn delete_retry_marker(&self, operation: &'static str, queue: &str) -> Result<()> {
+        let Some(marker) = retry_marker::name(queue) else { return Ok(()) };
+        let delete =
+            async |channel: &Channel| channel.queue_delete(marker.as_str().into(), Default::default()).await;
+        match self.on_channel(operation, delete).await {
+            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => Ok(()),
+            deleted => deleted.map(drop),
+        }
+    }
+}
+
+/// Adds the permissions to the refusal of a new queue. The broker names only the first one that is missing.
+fn creation_forbidden(queue: &QueueSpec, refusal: Error) -> Error {
+    let name = queue.name();
+    let needs = match dead_letter_queue(name) {
+        own if own == name => "`configure` on it".to_owned(),
+        dead_letters => format!(
+            "`configure` and `read` on it, and `write` on `amq.default`, through which the broker moves its dead \
+             letters to {dead_letters:?}"
+        ),
+    };
+    let text = format!("the user lacks a permission to create {queue}; grant {needs}");
+    Error::new(ErrorKind::Refused, CREATE).with_message(text).with_transient(false).with_source(refusal)
 }
 
 /// Returns true if the broker may accept the queue with fewer of the defaults that the `safest` variant has.
@@ -363,46 +392,7 @@ fn may_be_about_defaults(variant: &QueueSpec, safest: &QueueSpec, refusal: &Erro
     }
 }
 
-
-
-
-// JOINED: Deletes a queue with all that windlass has created for it, except its dead-letter queue.
-
-const DELETE: &str = "delete queue";
-
-impl Client {
-    /// Deletes a queue, and first its wait queues, whose messages would reach the next queue of this name.
-    pub(in crate::drivers::rabbitmq) async fn delete_queue(&self, queue: &str) -> Result<()> {
-        // This waits for the restorer, which may need the lock.
-        self.restorer.forget_queue(queue).await;
-        let mut session = self.session(DELETE);
-        session.lock(Via::Consuming, queue).await?;
-        let waits = match self.find_wait_queues(DELETE, queue).await {
-            // Newer releases show them only to a user who may use them.
-            Err(error) if lacks_permission(&error) => Found::new(queue),
-            found => found?,
-        };
-        for wait in &waits.queues {
-            delete(&mut session, wait).await.map_err(|error| error.with_context("wait queue", wait))?;
-        }
-        self.accepted().remove(queue);
-        delete(&mut session, queue).await?;
-        self.priorities.forget(queue);
-        match session.delete_exchanges(&waits.exchanges).await {
-            // Such a user has found no wait queue, either.
-            Err(error) if lacks_permission(&error) => {}
-            deleted => deleted?,
-        }
-        session.end().await;
-        self.delete_retry_marker(DELETE, queue).await?;
-        self.unmark_keyed(DELETE, queue).await
-    }
-}
-
 async fn delete(session: &mut Session<'_>, queue: &str) -> Result<()> {
     let delete = async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
     session.run(Via::Consuming, delete).await?.map(drop)
 }
-
-
-

@@ -15,13 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::delays::Delay;
-use super::{Part, Group, Way};
+use super::{Group, Part, Way};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::restore::lock::{self, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-
 
 const LOG: &str = "windlass::rabbitmq";
 

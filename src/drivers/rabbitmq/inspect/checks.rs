@@ -17,7 +17,6 @@ use crate::drivers::rabbitmq::rules::risks::{Hazard, hazards};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::source::Risk;
 
-
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
 const INVALID: &str = "0 (windlass inspects the queue)";
 
@@ -48,7 +47,7 @@ pub(in crate::drivers::rabbitmq) async fn inspect_again(
     queue: &str,
     known: Option<&Profile>,
 ) -> Result<Profile> {
-    let first_guess = declaration_of(&client.restorer.with_record(|record| record.own_settings(queue)));
+    let first_guess = declaration_of(&client.restorer().with_record(|record| record.own_settings(queue)));
     Inspector { client, operation, queue, first_guess }.run(known).await
 }
 
@@ -72,7 +71,7 @@ pub(in crate::drivers::rabbitmq) fn hazards_of(
     profile: &Profile,
 ) -> Vec<Hazard> {
     let Some(declaration) = &profile.declaration else { return Vec::new() };
-    let virtual_host = &client.virtual_host();
+    let virtual_host = &client.consuming().virtual_host();
     let mut found = hazards(declaration, QueueAddress { virtual_host, queue, version: profile.version });
     found.retain(|hazard| hazard.risk == Risk::DefaultDeliveryLimit || !client.has_declared(queue));
     found
@@ -94,10 +93,10 @@ impl Inspector<'_> {
 
     async fn profile(&self, known: Option<&Profile>) -> Result<Profile> {
         let declared =
-            self.client.restorer.with_record(|record| record.queue(self.queue).map(declaration_of));
+            self.client.restorer().with_record(|record| record.queue(self.queue).map(declaration_of));
         let expected = known.and_then(|known| known.declaration.as_ref()).or(declared.as_ref());
         let declaration = self.declaration(expected).await?;
-        let version = self.client.consuming.version();
+        let version = self.client.consuming().version();
         if let Some(known) = known
             && declaration.is_some()
             && (&known.declaration, known.version) == (&declaration, version)
@@ -109,7 +108,7 @@ impl Inspector<'_> {
             Some("classic") => profile.kind = Kind::Classic,
             Some("quorum") => profile.kind = Kind::Quorum,
             _ if self.checks_consumer_arguments().await? => {}
-            _ if self.client.consuming.open().await?.is_rabbitmq() => return Ok(profile),
+            _ if self.client.consuming().open().await?.is_rabbitmq() => return Ok(profile),
             _ => return Ok(Profile::of_other_product(self.usual_declaration().await?)),
         }
         if profile.kind == Kind::Quorum && version.is_some() {
@@ -133,7 +132,7 @@ impl Inspector<'_> {
     ///
     /// No guard is possible here, so a queue that was deleted since the look-up a moment ago would be created again.
     async fn usual_declaration(&self) -> Result<Option<Declaration>> {
-        let declared = self.client.restorer.with_record(|record| record.queue(self.queue).cloned());
+        let declared = self.client.restorer().with_record(|record| record.queue(self.queue).cloned());
         let bare = [QueueSpec::new(self.queue), QueueSpec::classic(self.queue), bare_queue(self.queue)];
         let usual = own_queues(self.queue).into_iter().chain(bare);
         for QueueSpec { durable, auto_delete, arguments, .. } in declared.into_iter().chain(usual) {
@@ -169,16 +168,15 @@ impl Inspector<'_> {
             None => self.search(self.first_guess.clone(), |_| true).await?,
             found => found,
         };
-        *self.client.last_foreign.lock() =
-            found.clone().filter(|found| found.own_settings(self.queue).is_none());
+        *self.client.last_foreign() = found.clone().filter(|found| found.own_settings(self.queue).is_none());
         Ok(found)
     }
 
     /// Starts the search from the last queue of another program. The broker logs each difference as an error, and the
     /// queues of one service tend to be alike.
     async fn search_from_last_foreign(&self) -> Result<Option<Declaration>> {
-        let is_own = self.client.restorer.with_record(|record| record.calls.has_queue(self.queue));
-        let Some(last) = self.client.last_foreign.lock().clone().filter(|_| !is_own) else { return Ok(None) };
+        let is_own = self.client.restorer().with_record(|record| record.calls().has_queue(self.queue));
+        let Some(last) = self.client.last_foreign().clone().filter(|_| !is_own) else { return Ok(None) };
         let mut guess = last.clone();
         // With `quorum_queue.property_equivalence.relaxed_checks_on_redeclaration`, a quorum queue would pass as classic.
         guess.arguments.insert("x-queue-type", "quorum");

@@ -15,7 +15,6 @@ use crate::drivers::rabbitmq::connect::difference::Difference;
 use crate::drivers::rabbitmq::message::short;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
-
 /// Returns `None` if the name is too long. Users who may retry messages have the permissions for it.
 fn marker_of(queue: &str) -> Option<ShortString> {
     let name = format!("{queue}.wait.keyed");
@@ -25,7 +24,7 @@ fn marker_of(queue: &str) -> Option<ShortString> {
 impl Client {
     /// Returns true if this program has called `create_keyed_queue` for the queue.
     pub(in crate::drivers::rabbitmq) fn has_created_keyed(&self, queue: &str) -> bool {
-        self.restorer.with_record(|record| record.keyed.contains(queue))
+        self.restorer().with_record(|record| record.is_keyed(queue))
     }
 
     /// Returns true if a queue with this profile is known to be keyed.

@@ -2,52 +2,18 @@
 
 use std::sync::Arc;
 
+use super::profile::Inspected;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::inspect::checks::{declaration_of, inspect, inspect_again};
-use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
 use crate::drivers::rabbitmq::rules::priority_guard::{Sorting, needs_guard};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
 const OPERATION: &str = "publish";
-
-pub(in crate::drivers::rabbitmq) enum Inspected {
-    Queue { profile: Profile, is_keyed: bool },
-    Stream,
-}
-
-impl Sorting for Inspected {
-    fn levels(&self) -> Option<Levels> {
-        match self {
-            Self::Queue { profile, .. } => profile.levels(),
-            Self::Stream => Some(Levels::Stream),
-        }
-    }
-
-    fn is_keyed(&self) -> bool {
-        matches!(self, Self::Queue { is_keyed: true, .. })
-    }
-
-    fn is_hidden(&self) -> bool {
-        !matches!(self, Self::Queue { profile, .. } if profile.is_revealed())
-    }
-}
-
-impl Profile {
-    /// Returns `None` if the broker does not reveal them to this user.
-    pub(in crate::drivers::rabbitmq) fn levels(&self) -> Option<Levels> {
-        match &self.declaration {
-            // LavinMQ ignores the type.
-            Some(known) if self.is_other_product => Some(Levels::of_classic_queue(&known.arguments)),
-            Some(known) => Some(Levels::of(&known.arguments, self.version)),
-            None => (self.kind == Kind::Quorum).then(|| Levels::of_quorum_queue(self.version)),
-        }
-    }
-}
 
 impl Client {
     /// Calls `send` with a message for this queue, unless the queue would not honour its priority.
@@ -61,14 +27,15 @@ impl Client {
             return send(message).await;
         }
         let look = |previous| Box::pin(self.find_sorting(queue, previous));
-        Box::pin(self.priorities.publish(queue, message, self.consuming.publish_timeout(), look, send)).await
+        Box::pin(self.priorities().publish(queue, message, self.consuming().publish_timeout(), look, send))
+            .await
     }
 
     async fn find_sorting(&self, queue: &str, previous: Option<Arc<Inspected>>) -> Result<Inspected> {
         if let Some(declaration) = self.own_exclusive_queue(queue) {
             return Ok(Inspected::Queue { profile: Profile::exclusive(declaration, None), is_keyed: false });
         }
-        self.restorer.catch_up_on_queue(queue).await?;
+        self.restorer().catch_up_on_queue(queue).await?;
         let inspected = match previous.as_deref() {
             Some(Inspected::Queue { profile, .. }) => {
                 inspect_again(self, OPERATION, queue, Some(profile)).await
@@ -78,7 +45,7 @@ impl Client {
         let profile = match inspected {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Inspected::Stream),
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed || lacks_permission(&error) => {
-                Profile::unknown(self.consuming.version())
+                Profile::unknown(self.consuming().version())
             }
             inspected => inspected?,
         };
@@ -95,7 +62,7 @@ impl Client {
 
     /// Returns the declaration of an exclusive queue of this program. The broker reveals it to nobody.
     fn own_exclusive_queue(&self, queue: &str) -> Option<Declaration> {
-        self.restorer.with_record(|record| match record.queue(queue) {
+        self.restorer().with_record(|record| match record.queue(queue) {
             Some(declared) => declared.exclusive.then(|| declaration_of(declared)),
             None => record.is_claimed(queue).then(Declaration::default),
         })

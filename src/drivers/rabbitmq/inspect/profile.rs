@@ -1,14 +1,15 @@
 //! The known facts about a queue, and how it treats the messages that a consumer holds or returns.
 
 use crate::broker::topology::standard::DELIVERY_LIMIT;
-use crate::drivers::rabbitmq::consume::requeues::Round;
 use crate::drivers::rabbitmq::facts::keyed;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::rules::declaration::{Declaration, Version};
 use crate::drivers::rabbitmq::rules::has_exceeded_limit;
+use crate::drivers::rabbitmq::rules::priority_guard::Sorting;
 use crate::message::Message;
 
 /// The release in which quorum queues began to tell requeues from failures, to time out single consumers, and to compact their log.
-const NEW_QUORUM_QUEUES: Version = [4, 3, 0];
+pub(in crate::drivers::rabbitmq) const NEW_QUORUM_QUEUES: Version = [4, 3, 0];
 
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.
 const DEFAULT_DELIVERY_LIMIT: i64 = 20;
@@ -111,6 +112,16 @@ impl Profile {
         }
     }
 
+    /// Returns the priority levels of the queue, or `None` if the broker does not reveal them to this user.
+    pub(in crate::drivers::rabbitmq) fn levels(&self) -> Option<Levels> {
+        match &self.declaration {
+            // LavinMQ ignores the type.
+            Some(known) if self.is_other_product => Some(Levels::of_classic_queue(&known.arguments)),
+            Some(known) => Some(Levels::of(&known.arguments, self.version)),
+            None => (self.kind == Kind::Quorum).then(|| Levels::of_quorum_queue(self.version)),
+        }
+    }
+
     /// Returns true for a quorum queue of RabbitMQ 4.3 or later. A consumer can choose its own timeout there, and a policy can
     /// delay the messages that it returns.
     pub(in crate::drivers::rabbitmq) fn is_new_quorum_queue(&self) -> bool {
@@ -139,14 +150,6 @@ impl Profile {
     /// Returns true if the queue may report an exceeded `consumer_timeout` by ending the consumer, without a reason.
     pub(in crate::drivers::rabbitmq) fn cancels_late_consumers(&self) -> bool {
         self.has_consumer_timeout() && self.is_since(NEW_QUORUM_QUEUES)
-    }
-
-    pub(in crate::drivers::rabbitmq) fn requeue_round(&self) -> Round {
-        match self.kind {
-            Kind::Classic => Round::Unlimited,
-            _ if self.is_since(NEW_QUORUM_QUEUES) => Round::PerConsumer,
-            _ => Round::Small,
-        }
     }
 
     /// Returns true if the queue puts a requeued message behind all others, unless a policy gives it a delivery limit.
@@ -188,6 +191,29 @@ impl Profile {
             true => self.spare_deliveries(),
             false => u32::MAX,
         }
+    }
+}
+
+/// The result of inspecting a queue before a message with a priority is published to it.
+pub(in crate::drivers::rabbitmq) enum Inspected {
+    Queue { profile: Profile, is_keyed: bool },
+    Stream,
+}
+
+impl Sorting for Inspected {
+    fn levels(&self) -> Option<Levels> {
+        match self {
+            Self::Queue { profile, .. } => profile.levels(),
+            Self::Stream => Some(Levels::Stream),
+        }
+    }
+
+    fn is_keyed(&self) -> bool {
+        matches!(self, Self::Queue { is_keyed: true, .. })
+    }
+
+    fn is_hidden(&self) -> bool {
+        !matches!(self, Self::Queue { profile, .. } if profile.is_revealed())
     }
 }
 

@@ -6,16 +6,13 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::publisher::Outlet;
 use super::channel_table::Outlets;
+use super::replies::Replies;
+use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::error::Result;
-
-
-
-
 
 /// A channel closes after one or two such periods without a message.
 const SWEEP_PERIOD: Duration = Duration::from_secs(20);
@@ -25,6 +22,21 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// The time between two searches for an idle channel. A signal would instead add work to every confirmation.
 const POLL: Duration = Duration::from_millis(1);
+
+/// The channel of a lane.
+pub(super) struct Outlet {
+    pub(super) channel: Channel,
+    /// Only an exchange returns some messages and routes others.
+    pub(super) returns: Option<Returns>,
+    /// Only a lane of requests has them.
+    pub(super) replies: Option<Replies>,
+}
+
+impl Outlet {
+    pub(super) fn is_open(&self) -> bool {
+        self.channel.status().connected() && self.replies.as_ref().is_none_or(Replies::is_listening)
+    }
+}
 
 /// What a channel is needed for.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,37 +6,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::{Either, select, BoxFuture};
-use lapin::{Confirmation, BasicProperties};
-use lapin::options::{ConfirmSelectOptions, BasicPublishOptions};
+use futures::future::{BoxFuture, Either, select};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::ShortString;
+use lapin::{BasicProperties, Confirmation};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
-use lapin::types::ShortString;
 
-use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
 use super::channel_table::Found;
-use super::pool::{Pool, Purpose};
+use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
+use super::pool::{Outlet, Pool, Purpose};
 use super::replies::Replies;
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::connection::{CLOSE_LIMIT, Connection};
+use crate::drivers::rabbitmq::connect::CLOSE_LIMIT;
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::errors::{alarm, classify, is_forbidden};
 use crate::drivers::rabbitmq::message::{frame_size, invalid, properties, short};
 use crate::drivers::rabbitmq::restore::Restorer;
 use crate::drivers::shared::calls::lost;
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::size::check_size;
+use crate::drivers::shared::publishing::window::Place;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::{DIRECT_REPLY_TO, Message, is_reply_address};
 use crate::network::url::Address;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::shared::publishing::window::Place;
-
-
-
-
 
 /// The round trip from which a connection for bulk is worth opening.
 const FAR: Duration = Duration::from_millis(5);
@@ -263,9 +260,9 @@ impl Publisher {
         let outlet = self.pool.outlets().get(lane);
         if let Some(outlet) = outlet
             && outlet.is_open()
-            && !self.connection_of(lane).hosts_except(&outlet.channel.host).is_empty()
+            && !self.connection_of(lane).hosts_except(outlet.channel.host()).is_empty()
         {
-            let host = &outlet.channel.host;
+            let host = outlet.channel.host();
             tracing::warn!(
                 target: LOG, host = %Escaped(host),
                 "a broker node is not confirming published messages, and may be cut off from its cluster; \
@@ -280,7 +277,7 @@ impl Publisher {
         self.connection.leave(host);
         self.bulk.leave(host);
         self.pool.outlets().retain(|lane, outlet| {
-            let is_left = *outlet.channel.host == *host && leaves(lane);
+            let is_left = **outlet.channel.host() == *host && leaves(lane);
             if is_left {
                 // The first poll queues the frame. Its reply frees the places of the unconfirmed messages.
                 let _ = outlet.channel.close(200, "".into()).now_or_never();
@@ -320,7 +317,7 @@ impl Publisher {
             }
         };
         while let Some(open) = self.connection_of(lane).current() {
-            let limit = open.connection.configuration().frame_max();
+            let limit = open.frame_max();
             if headers > u64::from(limit) {
                 return Err(invalid(format!(
                     "the headers take up {headers} bytes, which exceeds the broker's `frame_max` of {limit}; \
@@ -328,7 +325,7 @@ impl Publisher {
                 )));
             }
             // A blocked connection would send the message later, after the time limit.
-            if !open.connection.status().blocked() {
+            if !open.is_blocked() {
                 break;
             }
             SystemClock.sleep(Duration::from_millis(50)).await;
@@ -403,23 +400,6 @@ fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
     }
 }
 
-// JOINED: Sends one message on a channel, and holds that channel until the broker has confirmed the message.
-
-/// The channel of a lane.
-pub(super) struct Outlet {
-    pub(in crate::drivers::rabbitmq) channel: Channel,
-    /// Only an exchange returns some messages and routes others.
-    pub(in crate::drivers::rabbitmq) returns: Option<Returns>,
-    /// Only a lane of requests has them.
-    pub(in crate::drivers::rabbitmq) replies: Option<Replies>,
-}
-
-impl Outlet {
-    pub(super) fn is_open(&self) -> bool {
-        self.channel.status().connected() && self.replies.as_ref().is_none_or(Replies::is_listening)
-    }
-}
-
 /// A message that is ready to be sent.
 pub(super) struct Outgoing {
     /// The exchange and the routing key.
@@ -472,6 +452,3 @@ impl Drop for Sent<'_> {
         }
     }
 }
-
-
-

@@ -5,7 +5,6 @@ use std::collections::{HashSet, VecDeque};
 use super::object::{Node, Object, Scope};
 use crate::error::Error;
 
-
 /// Both lists are sorted by [stage](Object::stage), and have no object twice. An object stays until it has a result, so a
 /// cancelled caller loses nothing.
 #[derive(Default)]

@@ -16,7 +16,7 @@ use crate::broker::topology::QueueSpec;
 use crate::clock::backoff::{Backoff, random_share};
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{LOCK_MARKER, origin_of};
-use crate::drivers::rabbitmq::rules::LONGEST_NAME;
+use crate::drivers::rabbitmq::facts::LONGEST_NAME;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const LOG: &str = "windlass::rabbitmq";

@@ -1,11 +1,10 @@
 //! An exchange, a queue or a binding.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::collections::{BTreeMap, BTreeSet};
 
-use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec, Destination};
-
+use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Object {
@@ -72,8 +71,6 @@ impl fmt::Display for Object {
     }
 }
 
-// JOINED: Follows the routes between exchanges and queues.
-
 /// An exchange or a queue, by its name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Node<'a> {
@@ -124,11 +121,6 @@ pub(super) fn reach<'a>(
     reached
 }
 
-
-
-
-// JOINED: The objects for which a caller waits.
-
 pub(super) enum Scope {
     All,
     /// These exchanges with all their bindings, and these queues.
@@ -167,6 +159,3 @@ impl Scope {
         }
     }
 }
-
-
-

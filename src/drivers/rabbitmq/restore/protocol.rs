@@ -5,7 +5,6 @@ use futures::future::BoxFuture;
 use super::object::Object;
 use crate::error::{Error, Result};
 
-pub(crate) use log_notices;
 
 pub(crate) trait Protocol: Send + Sync {
     /// Returns when the dialer has counted each lost connection that later requests depend on.
@@ -53,8 +52,6 @@ pub(crate) enum Declared {
     Failed(Error),
 }
 
-// JOINED: The log lines of the restorer.
-
 pub(crate) enum Notice<'a> {
     /// A queue is back that the broker should have kept.
     Recreated(&'a str),
@@ -92,5 +89,4 @@ macro_rules! log_notices {
     };
 }
 
-
-
+pub(crate) use log_notices;

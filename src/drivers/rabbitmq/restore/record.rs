@@ -1,17 +1,18 @@
 //! Remembers what a program has declared, and decides which objects the restorer declares again.
 
-
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::object::{Node, Object, reach, reversed, Edge, Scope};
+use super::object::{Edge, Node, Object, Scope, reach, reversed};
 use super::own_calls::OwnCalls;
 use crate::broker::topology::routing::Routes;
-use crate::broker::topology::standard::{standard_queue, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
+use crate::broker::topology::standard::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, standard_queue};
 use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 #[cfg(feature = "rabbitmq")]
 use crate::drivers::rabbitmq::facts::keyed::keyed_queue;
 
+/// The number of abandoned queues and exchanges whose settings are kept. A program can declare new ones for each session.
+const KEPT: usize = 1_000;
 
 /// The objects that this broker has declared and not removed.
 #[derive(Default)]
@@ -25,9 +26,9 @@ pub(crate) struct Record {
     pub(super) claims: BTreeSet<String>,
     /// The exchange for the queue of each open source from `subscribe`. Such a source binds its queue itself.
     pub(super) subscribers: BTreeMap<String, String>,
-    pub(crate) calls: OwnCalls,
+    pub(super) calls: OwnCalls,
     /// The queues from `create_keyed_queue`.
-    pub(crate) keyed: BTreeSet<String>,
+    keyed: BTreeSet<String>,
 }
 
 impl Record {
@@ -43,6 +44,21 @@ impl Record {
             Object::Binding(binding) if self.bindings.contains(&binding) => {}
             Object::Binding(binding) => self.bindings.push(binding),
         }
+    }
+
+    pub(crate) fn calls(&mut self) -> &mut OwnCalls {
+        &mut self.calls
+    }
+
+    /// Notes a successful call of `create_keyed_queue`.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn add_keyed(&mut self, queue: &str) {
+        self.keyed.insert(queue.to_owned());
+    }
+
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn is_keyed(&self, queue: &str) -> bool {
+        self.keyed.contains(queue)
     }
 
     /// Notes that a queue of a topology has another variant on the broker. Its dead-letter queue returns with it.
@@ -248,73 +264,7 @@ impl Record {
         objects.extend(self.calls.for_queue(name).into_iter().filter(|object| !is_declared(object)));
         objects
     }
-}
 
-/// The topologies, and the calls of `bind`.
-impl Routes for Record {
-    fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
-        self.exchanges.get(name)
-    }
-
-    fn queue(&self, name: &str) -> Option<&QueueSpec> {
-        self.queues.get(name)
-    }
-
-    fn bindings_from(&self, exchange: &str) -> Cow<'_, [BindingSpec]> {
-        let declared = self.bindings.iter().filter(|binding| binding.source == exchange).cloned();
-        declared.chain(self.binds_from(exchange)).collect()
-    }
-
-    fn bindings_of_queue(&self, queue: &str) -> Vec<BindingSpec> {
-        let declared = self.bindings.iter().filter(|binding| binding.binds_queue(queue)).cloned();
-        declared.chain(self.calls.bindings_of(queue)).collect()
-    }
-}
-
-
-// JOINED: Tracks the auto-delete queues and exchanges that the program has stopped using.
-// JOINED:
-// JOINED: The broker deletes a queue with its last consumer, and an exchange with its last binding. If a reconnect declared them
-// JOINED: again, they would have neither, and stay for ever. Their settings are kept, because a source or a publish may need them.
-
-/// The number of abandoned queues and exchanges whose settings are kept. A program can declare new ones for each session.
-const KEPT: usize = 1_000;
-
-/// The auto-delete queues whose last source has closed, and the auto-delete exchanges that have lost a binding. Such an
-/// exchange is abandoned only while it is bound to nothing else that is in use.
-#[derive(Default)]
-struct Candidates {
-    /// A higher rank is more recent. An exchange ranks above its queues, so it is forgotten after them.
-    ranks: BTreeMap<Destination, u64>,
-    last_rank: u64,
-}
-
-impl Candidates {
-    fn insert(&mut self, candidate: Destination) {
-        self.last_rank += 1;
-        self.ranks.insert(candidate, self.last_rank);
-    }
-
-    /// Returns true if it was a candidate.
-    fn remove(&mut self, candidate: &Destination) -> bool {
-        self.ranks.remove(candidate).is_some()
-    }
-
-    /// Removes and returns the oldest ones beyond [`KEPT`].
-    fn take_surplus(&mut self) -> Vec<Destination> {
-        let mut surplus = Vec::new();
-        while self.ranks.len() > KEPT
-            && let Some((oldest, _)) = self.ranks.iter().min_by_key(|(_, rank)| **rank)
-        {
-            let oldest = oldest.clone();
-            self.ranks.remove(&oldest);
-            surplus.push(oldest);
-        }
-        surplus
-    }
-}
-
-impl Record {
     /// Returns the queues and exchanges that reconnects leave out.
     pub(super) fn abandoned(&self) -> BTreeSet<Node<'_>> {
         let candidates = BTreeSet::from_iter(self.candidates.ranks.keys().map(Node::from));
@@ -358,12 +308,7 @@ impl Record {
             }
         }
     }
-}
 
-
-// JOINED: Finds the exchanges and queues that are connected to each other, as far as the record shows.
-
-impl Record {
     /// Returns the objects that must be back before an exchange or a queue is used.
     ///
     /// These are all that its messages can reach, and all that are bound to one of those. So an exchange always returns with
@@ -374,10 +319,7 @@ impl Record {
     }
 
     /// Returns a queue, and the exchanges that route to it.
-    pub(super) fn upstream_of<'a>(
-        &'a self,
-        queue: &'a str,
-    ) -> BTreeSet<Node<'a>> {
+    pub(super) fn upstream_of<'a>(&'a self, queue: &'a str) -> BTreeSet<Node<'a>> {
         reach([Node::Queue(queue)], self.binding_edges().chain(self.alternate_edges()).map(reversed))
     }
 
@@ -410,6 +352,61 @@ impl Record {
             // A dead letter that keeps its key can reach any queue through the default exchange.
             target.map(|target| (own, target)).into_iter().chain([(Node::Exchange(""), own)])
         })
+    }
+}
+
+/// The topologies, and the calls of `bind`.
+impl Routes for Record {
+    fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
+        self.exchanges.get(name)
+    }
+
+    fn queue(&self, name: &str) -> Option<&QueueSpec> {
+        self.queues.get(name)
+    }
+
+    fn bindings_from(&self, exchange: &str) -> Cow<'_, [BindingSpec]> {
+        let declared = self.bindings.iter().filter(|binding| binding.source == exchange).cloned();
+        declared.chain(self.binds_from(exchange)).collect()
+    }
+
+    fn bindings_of_queue(&self, queue: &str) -> Vec<BindingSpec> {
+        let declared = self.bindings.iter().filter(|binding| binding.binds_queue(queue)).cloned();
+        declared.chain(self.calls.bindings_of(queue)).collect()
+    }
+}
+
+/// The auto-delete queues whose last source has closed, and the auto-delete exchanges that have lost a binding. Such an
+/// exchange is abandoned only while it is bound to nothing else that is in use.
+#[derive(Default)]
+struct Candidates {
+    /// A higher rank is more recent. An exchange ranks above its queues, so it is forgotten after them.
+    ranks: BTreeMap<Destination, u64>,
+    last_rank: u64,
+}
+
+impl Candidates {
+    fn insert(&mut self, candidate: Destination) {
+        self.last_rank += 1;
+        self.ranks.insert(candidate, self.last_rank);
+    }
+
+    /// Returns true if it was a candidate.
+    fn remove(&mut self, candidate: &Destination) -> bool {
+        self.ranks.remove(candidate).is_some()
+    }
+
+    /// Removes and returns the oldest ones beyond [`KEPT`].
+    fn take_surplus(&mut self) -> Vec<Destination> {
+        let mut surplus = Vec::new();
+        while self.ranks.len() > KEPT
+            && let Some((oldest, _)) = self.ranks.iter().min_by_key(|(_, rank)| **rank)
+        {
+            let oldest = oldest.clone();
+            self.ranks.remove(&oldest);
+            surplus.push(oldest);
+        }
+        surplus
     }
 }
 
@@ -462,12 +459,10 @@ mod tests {
     }
 }
 
-
-
 #[cfg(feature = "rabbitmq")]
 #[test]
 fn the_record_does_not_grow_with_closed_sessions() {
-        use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
+    use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
 
     let mut record = Record::default();
     record.add(Object::Exchange(ExchangeSpec::fanout("shared").auto_delete(true)));
@@ -487,5 +482,3 @@ fn the_record_does_not_grow_with_closed_sessions() {
     assert!(record.queue("49").is_none() && record.queue("50").is_some());
     assert_eq!(record.for_reconnect().len(), 2, "the shared exchange and its binding are in use");
 }
-
-

@@ -18,8 +18,6 @@ use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
-
-
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// The time that the broker needs for each declaration.

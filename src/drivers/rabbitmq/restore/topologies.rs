@@ -1,8 +1,8 @@
 //! The rules for the objects of `declare`, which only the AMQP 0-9-1 driver has.
 
-use super::{Restorer, State};
 use super::object::{Node, Object};
 use super::protocol::Via;
+use super::{Restorer, State};
 use crate::broker::topology::Destination;
 use crate::error::{Error, Result};
 

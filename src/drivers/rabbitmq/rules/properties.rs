@@ -5,10 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::broker::Copying;
 use crate::clock::{Clock, SystemClock};
-use crate::message::amqp::{Properties, LOWEST_PRIORITY, Rank};
+use crate::message::amqp::{LOWEST_PRIORITY, Properties, Rank};
 use crate::message::{HeaderValue, Headers, Message, limit_deadline, withheld_expiration};
 use crate::source::DeadLetter;
-
 
 /// The header with the [mark](crate::message::amqp::Mark) of a command.
 const COPIED_BY: &str = "windlass-copied-by";
@@ -97,11 +96,6 @@ pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     }
 }
 
-
-// JOINED: Converts between the priority of a message and its form in a queue.
-// JOINED:
-// JOINED: It is the property `priority`. Only if the queue must not sort the message by it is it in the header `windlass-priority`.
-
 /// Returns the rank with which a message is published. In an outbox, its priority is meant for the destination.
 fn rank_of(message: &Message) -> Rank {
     match message.placement().map(|placement| placement.next).unwrap_or_default() {
@@ -169,8 +163,6 @@ fn a_deadline_holds_beside_an_expiration_and_for_no_longer_than_that() {
         assert_eq!(left, expected, "{property:?}, {header:?}, {stored:?}");
     }
 }
-
-
 
 #[cfg(test)]
 mod tests {

@@ -3,17 +3,15 @@
 use crate::error::{Chain, Error, ErrorKind};
 
 /// Returns a part of a regular expression that matches only `text`.
-pub(in crate::drivers::rabbitmq) fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let escape = |letter| r"\^$.|?*+()[]{}".contains(letter).then_some('\\').into_iter().chain([letter]);
     text.chars().flat_map(escape).collect()
 }
 
 /// Returns `text` as one word for a shell.
-pub(in crate::drivers::rabbitmq) fn quote(text: &str) -> String {
+pub(super) fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
-
-// JOINED: Explains a permission that a way needs, and that the user lacks.
 
 /// Adds the fix to the refusal of a part. Errors contain no user name, and AMQP does not show the present patterns.
 ///
@@ -41,9 +39,6 @@ pub(crate) fn permission_refused(virtual_host: &str, queue: &str, refusal: Error
         .with_source(refusal)
         .with_transient(false)
 }
-
-
-
 
 #[test]
 fn the_command_for_the_permissions_has_the_queue_as_text() {

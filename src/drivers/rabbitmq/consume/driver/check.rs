@@ -3,19 +3,15 @@
 //! The type and the arguments of a queue change only if it is replaced. AMQP never shows policies, and shows a changed
 //! permission only when a command is refused.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::OnceCell;
-
-use super::{Access, RabbitDriver};
+use super::{Access, RabbitDriver, Setup};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_of;
+use crate::drivers::rabbitmq::connect::count::count_of;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::subscription::Subscription;
-use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_again};
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, missing_target_warning};
@@ -27,20 +23,6 @@ const INSPECTION_LIMIT: Duration = Duration::from_secs(9);
 
 /// The time for which a fault must last. It leaves room for the election of a leader.
 const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The facts about the queue of a source, and the way of its dead letters.
-pub(super) struct Setup {
-    pub(super) profile: Profile,
-    pub(super) dead_letters: DeadLetterPlan,
-    /// Set once a [rejected](super::dead_letters) dead letter has shown whether further ones arrive.
-    pub(super) rejecting_works: OnceCell<bool>,
-}
-
-impl Setup {
-    pub(super) fn new(dead_letters: DeadLetterPlan, profile: Profile) -> Arc<Self> {
-        Arc::new(Self { profile, dead_letters, rejecting_works: OnceCell::new() })
-    }
-}
 
 impl RabbitDriver {
     pub(super) async fn check(&self, Check { operation, is_first }: Check) -> Result<Findings> {
@@ -82,7 +64,7 @@ impl RabbitDriver {
             }
         }
         self.check_keys(&mut findings);
-        match self.client.restorer.check_bindings(&self.queue) {
+        match self.client.restorer().check_bindings(&self.queue) {
             Err(_) if is_first => findings.is_provisional = true, // the source can open, and reports it soon
             checked => checked?,
         }
@@ -95,7 +77,7 @@ impl RabbitDriver {
     fn report_risks(&self, profile: &Profile) {
         if matches!(self.access, Access::Shared) {
             let hazards = hazards_of(&self.client, &self.queue, profile);
-            self.client.risks.report(&self.queue, hazards, &self.options.accepted_risks);
+            self.client.risks().report(&self.queue, hazards, &self.options.accepted_risks);
         }
     }
 

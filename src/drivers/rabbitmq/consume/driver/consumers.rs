@@ -1,21 +1,17 @@
 //! Opens and closes the channel of a source, and starts and ends its consumers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::Consumer;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use tokio_util::task::AbortOnDropHandle;
 
-use super::watchdog::Vigil;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_until;
 use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count_until};
 use crate::drivers::rabbitmq::connect::errors::classify;
-use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
 use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
 use crate::drivers::rabbitmq::consume::subscription::{Reading, Slot, Subscription};
 use crate::drivers::rabbitmq::inspect::profile::Kind;
@@ -24,12 +20,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::Destination;
 
-
-
-
-
 /// The time for which a queue can have messages, and not use the credit of its consumer.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(5);
+
+/// The room that a tag has before its number, in bytes.
+const LONGEST_START: usize = 244;
 
 impl RabbitDriver {
     /// Opens a channel without consumers.
@@ -52,8 +47,8 @@ impl RabbitDriver {
             keeps_log: setup.profile.keeps_log_behind_oldest(),
             minds_late_returns: tenure == Tenure::Keyed && setup.profile.is_new_quorum_queue(),
         };
-        let channel = self.client.consuming.channel().await?;
-        self.set_vigil(None);
+        let channel = self.client.consuming().channel().await?;
+        self.stop_vigil();
         self.state().needs_rebind = true;
         let mut slot = self.lock();
         let planner = slot.next_planner(tenure);
@@ -65,30 +60,6 @@ impl RabbitDriver {
             &self.slot,
         )));
         Ok(())
-    }
-
-    /// Begins to probe the queue, if the source can move to another node.
-    pub(super) fn start_vigil(&self) -> Result<()> {
-        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.planner.tenure()))?;
-        let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
-        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
-        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
-        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
-            self.set_vigil(Some(Vigil {
-                client: Arc::clone(&self.client),
-                queue: self.queue.clone(),
-                host,
-                other_hosts,
-                slot: Arc::downgrade(&self.slot),
-                changing: Arc::clone(&self.changing),
-            }));
-        }
-        Ok(())
-    }
-
-    pub(super) fn set_vigil(&self, vigil: Option<Vigil>) {
-        let task = vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
-        self.state().vigil = task;
     }
 
     /// Starts a consumer to which the broker pushes up to `limit` unsettled messages. It replaces an anchor.
@@ -117,10 +88,7 @@ impl RabbitDriver {
     /// Starts a consumer beside the others, and returns its tag. After an error, the caller must close the channel.
     /// Otherwise, lapin could start the consumer later.
     pub(super) async fn add_consumer(&self, limit: usize, priority: i32) -> Result<ShortString> {
-        let channel = self.on_open(|open| {
-            open.is_starting = true;
-            open.channel.clone()
-        })?;
+        let channel = self.on_open(Subscription::begin_consumer)?;
         let own_timeout = self.on_open(|open| open.planner.own_timeout())?;
         let arguments = consumer_arguments(priority, own_timeout);
         let operation = if self.state().is_claiming { "claim" } else { "receive" };
@@ -136,12 +104,12 @@ impl RabbitDriver {
                 self.state().renamed += 1;
             }
             if error.kind() == ErrorKind::Timeout {
-                self.client.consuming.leave(&channel.host); // it may be cut off from its cluster
+                self.client.consuming().leave(channel.host()); // it may be cut off from its cluster
             }
             self.explain(error)
         })?;
         if self.state().note_consumer() {
-            self.client.restorer.rebind(&self.queue);
+            self.client.restorer().rebind(&self.queue);
         }
         let tag = consumer.tag();
         self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
@@ -159,7 +127,7 @@ impl RabbitDriver {
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
-            error = self.client.restorer.refusal_of(&self.queue).unwrap_or(error);
+            error = self.client.restorer().refusal_of(&self.queue).unwrap_or(error);
         }
         let is_transient = error.is_transient() || !self.state().is_claiming;
         let is_named = error.has_context("queue", &self.queue);
@@ -225,9 +193,9 @@ impl RabbitDriver {
 
     /// Closes the channel, and deletes an exclusive queue.
     pub(super) async fn end(&self) -> Result<()> {
-        self.set_vigil(None);
+        self.stop_vigil();
         let exclusive = !matches!(self.access, Access::Shared);
-        if exclusive && self.lock().open().is_none() && self.client.consuming.current().is_some() {
+        if exclusive && self.lock().open().is_none() && self.client.consuming().current().is_some() {
             let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
         }
         if self.setup().profile.kind != Kind::Classic {
@@ -265,7 +233,7 @@ impl RabbitDriver {
             let target =
                 setup.profile.declaration.as_ref().and_then(|found| found.dead_letter_target(&self.queue));
             let destination = target.map_or(Destination::Unknown, Destination::from);
-            subscription.last_deliveries.log_unsettled(&self.queue, &destination, &subscription.acks);
+            subscription.log_last_deliveries(&destination);
         }
         Ok(())
     }
@@ -299,11 +267,7 @@ impl RabbitDriver {
         } else if tenure == Tenure::Keyed {
             self.warn_about_hidden_limit();
         }
-        let limit = self.on_open(|open| {
-            // The next redrive or purge ends after the number of dead letters that the queue reports.
-            let must_arrive = open.burst.is_long() || open.reading.has_dead_letters;
-            open.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
-        })?;
+        let limit = self.on_open(|open| open.settling_time())?;
         if let Some(limit) = limit {
             // The queue counts a cancelled consumer until all its messages are settled.
             count_until(&channel, &self.queue, limit, |found| found.consumer_count() == 0).await;
@@ -317,11 +281,6 @@ fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
     let timeout = own_timeout.map(|millis| ("x-consumer-timeout", AMQPValue::LongLongInt(millis)));
     table(priority.into_iter().chain(timeout))
 }
-
-// JOINED: Names the consumers of a source, so that an operator can tell which program holds a message.
-
-/// The room that a tag has before its number, in bytes.
-const LONGEST_START: usize = 244;
 
 /// Returns the tag of a consumer. It starts with the program's `own` tag, or else with the names of the handler and the host.
 ///
@@ -339,9 +298,6 @@ pub(in crate::drivers::rabbitmq) fn consumer_tag(
 fn with_host(name: &str) -> String {
     whoami::hostname().map_or_else(|_| name.to_owned(), |host| format!("{name}@{host}"))
 }
-
-
-
 
 #[test]
 fn a_long_name_is_cut_between_characters() {

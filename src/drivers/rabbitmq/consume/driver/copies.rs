@@ -7,17 +7,17 @@ use parking_lot::Mutex;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::errors::{alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission};
+use crate::drivers::rabbitmq::connect::errors::{
+    alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission,
+};
 use crate::drivers::rabbitmq::consume::subscription::Token;
-use crate::drivers::rabbitmq::wait_queues::Journey;
 use crate::drivers::rabbitmq::delay::{Group, Sender, Way, WayBuilder};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::Via;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
+use crate::drivers::rabbitmq::wait_queues::{Journey, group_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
-
-
 
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
@@ -78,12 +78,12 @@ impl RabbitDriver {
         let group = match self.is_temporary() {
             // If a node is down, the wait queues of an earlier connection may be, too.
             true => Group::Temporary(token.generation),
-            false => Group::for_message(copy, self.client.consuming.version()),
+            false => group_for(copy, self.client.consuming().version()),
         };
         let way = Way::new(queue, delay, group);
         let journey = Journey::new(&way, copy);
         let publish = || self.publish_copy(journey.target(), &journey.message);
-        self.client.ways.send(&way, Sender::Source, self.client.commands(queue), publish).await?;
+        self.client.ways().send(&way, Sender::Source, self.client.commands(queue), publish).await?;
         self.ack_original(token)
     }
 
@@ -167,14 +167,14 @@ impl RabbitDriver {
         };
         // The broker reports an alarm only after a publish, whose confirmation comes when the alarm has ended.
         let blocked = async {
-            while !self.client.publisher.is_blocked() {
+            while !self.client.publisher().is_blocked() {
                 SystemClock.sleep(ALARM_POLL).await;
             }
         };
         let published = tokio::select! {
             biased;
             () = blocked => Err(alarm("settle")),
-            published = refusal.guard(Box::pin(self.client.publisher.publish_copy(target, copy))) => published,
+            published = refusal.guard(Box::pin(self.client.publisher().publish_copy(target, copy))) => published,
         };
         match target {
             // All queues share one permission, so a standing refusal can come from another one.

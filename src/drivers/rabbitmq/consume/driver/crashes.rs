@@ -9,33 +9,29 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
-use tokio::sync::Mutex;
 use futures::FutureExt;
+use futures::future::join_all;
 use lapin::Consumer;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
+use tokio::sync::Mutex;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::codec::queue::CRASH_MARKER;
 use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::inspect::profile::Kind;
+use crate::drivers::rabbitmq::message::{short, table, text};
 use crate::drivers::rabbitmq::rules::counted_for;
 use crate::drivers::rabbitmq::rules::risks::Hazard;
-use crate::error::{Chain, Error, Escaped, Result, ErrorKind};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::Risk;
-use crate::codec::queue::CRASH_MARKER;
-use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::message::{short, table, text};
-
-
-
-
 
 /// The time for which a source keeps the marker after its last redelivered message. Further ones may follow.
 const LINGER: Duration = Duration::from_secs(5);
@@ -44,6 +40,17 @@ const LINGER: Duration = Duration::from_secs(5);
 /// poison message behind them is nearer to the front after the next crash.
 const SUSPECTS_AFTER_CRASH: usize = 100;
 const SUSPECTS_WITHOUT_MARKER: usize = 8;
+
+/// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart.
+const EXPIRY_MILLIS: i64 = 3_600_000;
+
+/// The time in which another source consumes a marker that it has just created, or deletes one that it has left.
+const HEAD_START: Duration = Duration::from_millis(200);
+
+/// The time limit for taking or leaving the marker. Messages wait meanwhile.
+pub(in crate::drivers::rabbitmq) const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
+
+const OPERATION: &str = "check for a crash";
 
 #[derive(Default)]
 pub(super) struct CrashCounter {
@@ -181,7 +188,7 @@ impl RabbitDriver {
         if lacks_permission(error) {
             let fix = "grant the user the configure and read permissions on `*.wait.redelivered`".into();
             let hazard = Hazard { risk: Risk::NoCrashMarker, harm, fix };
-            self.client.risks.report(&self.queue, [hazard], &self.options.accepted_risks);
+            self.client.risks().report(&self.queue, [hazard], &self.options.accepted_risks);
         } else {
             tracing::warn!(target: LOG, queue = self.queue, error = %Escaped(Chain(error)), "{}", Escaped(&harm));
         }
@@ -232,22 +239,6 @@ impl State {
         }
     }
 }
-
-// JOINED: An empty queue that shows whether a process has crashed while it held redelivered messages.
-// JOINED:
-// JOINED: Each source with such messages consumes the marker, and the last one deletes it. So only a crash or a lost connection
-// JOINED: leaves it without a consumer.
-
-/// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart.
-const EXPIRY_MILLIS: i64 = 3_600_000;
-
-/// The time in which another source consumes a marker that it has just created, or deletes one that it has left.
-const HEAD_START: Duration = Duration::from_millis(200);
-
-/// The time limit for taking or leaving the marker. Messages wait meanwhile.
-pub(in crate::drivers::rabbitmq) const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
-
-const OPERATION: &str = "check for a crash";
 
 pub(in crate::drivers::rabbitmq::consume) struct Marker {
     name: ShortString,
@@ -315,7 +306,7 @@ async fn lacks_consumer(client: &Client, marker: &str) -> Result<bool> {
 
 /// Creates the marker if it is missing, and becomes its consumer.
 async fn consume_marker(client: &Client, name: &ShortString) -> Result<(Channel, Consumer)> {
-    let channel = client.consuming.channel().await?;
+    let channel = client.consuming().channel().await?;
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let arguments =
         table([("x-queue-type", text("classic")), ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS))]);
@@ -331,6 +322,3 @@ async fn limited<T>(commands: impl Future<Output = Result<T>>) -> Result<T> {
         .await
         .unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION)))
 }
-
-
-

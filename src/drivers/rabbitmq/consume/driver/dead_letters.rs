@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 use super::RabbitDriver;
+use crate::broker::topology::standard::DEAD_LETTER_KEY;
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::{Client, count_until};
+use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::count::count_until;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
@@ -18,10 +20,12 @@ use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, SourceOptions};
-use crate::broker::topology::standard::DEAD_LETTER_KEY;
 
 /// The header of a dead letter that the broker has routed back to its queue. Unlike `x-death`, it outlasts retries.
 const RETURNED: &str = "windlass-dead-letter-returned";
+
+/// The time in which the first rejected message must reach the dead-letter queue.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
 
 impl Client {
     /// Returns the way of the dead letters of `queue`. Their default queue is named after `stem`.
@@ -34,7 +38,7 @@ impl Client {
     ) -> DeadLetterPlan {
         let found =
             profile.and_then(|profile| profile.declaration.as_ref()).filter(|_| options.native_dead_letters);
-        self.restorer.with_record(|record| {
+        self.restorer().with_record(|record| {
             let declared = record.queue(queue).map(|spec| &spec.arguments);
             let arguments = found.map(|found| &found.arguments).or(declared);
             DeadLetterPlan::new(queue, dead_letter_queue(stem), options, arguments)
@@ -73,7 +77,7 @@ impl Client {
         let asks_broker = options.native_dead_letters && options.dead_letter_queue.is_none();
         let profile = if asks_broker { Some(inspect(self, FIND, queue).await?) } else { None };
         let plan = self.plan_dead_letters(queue, queue, options, profile.as_ref());
-        let found = self.restorer.with_record(|record| plan.queue_for_tools(record));
+        let found = self.restorer().with_record(|record| plan.queue_for_tools(record));
         if asks_broker && !self.may_exist(FIND, &found).await? {
             return Err(unknown_destination(FIND));
         }
@@ -117,7 +121,7 @@ impl RabbitDriver {
         let mut letter = letter.with_headers(headers).with_attempt(1).with_unsettled_deliveries(0);
         loop {
             self.with(token, |_| ())?;
-            let route = self.client.restorer.with_record(|record| plan.route(&letter, record));
+            let route = self.client.restorer().with_record(|record| plan.route(&letter, record));
             match Box::pin(self.publish_letter(plan, route.filter(|_| !has_returned), &letter)).await {
                 Ok(()) => return self.ack_original(token),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -185,16 +189,7 @@ impl RabbitDriver {
         }
         Some(letter.clone().with_headers(headers))
     }
-}
 
-// JOINED: Leaves dead letters to the broker, for a source with `native_dead_letters` whose user may not publish them.
-// JOINED:
-// JOINED: The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to arrive.
-
-/// The time in which the first rejected message must reach the dead-letter queue.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
-
-impl RabbitDriver {
     /// Rejects a dead letter. Returns the `refusal` of its copy instead if it might not arrive.
     pub(super) async fn reject_letter(
         &self,
@@ -226,7 +221,7 @@ impl RabbitDriver {
             Err(error) if is_out_of_reach(&error) => return Ok(false),
             found => found?,
         };
-        let channel = self.client.consuming.channel().await?;
+        let channel = self.client.consuming().channel().await?;
         self.with(token, |open| open.reject(token.tag))?;
         let has_grown = |found: &lapin::Queue| u64::from(found.message_count()) > before.messages;
         if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
@@ -242,6 +237,3 @@ impl RabbitDriver {
         Ok(before.has_consumers)
     }
 }
-
-
-

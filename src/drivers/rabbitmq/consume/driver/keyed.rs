@@ -15,7 +15,6 @@ use crate::error::Escaped;
 use crate::message::Message;
 use crate::source::{KeyFacts, RetryLimits};
 
-
 /// What the source knows of the keys, and the warnings about them.
 pub(in crate::drivers::rabbitmq) struct Keys {
     /// True if the queue was known as a keyed one when the source opened.

@@ -3,29 +3,24 @@
 //!
 //! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lapin::options::BasicGetOptions;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::rabbitmq::client::count;
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::connect::count::count;
 use crate::drivers::rabbitmq::consume::consumer_mode::{Tenure, successor_priority};
 use crate::drivers::rabbitmq::consume::planner::{Reason, Replacement, Step};
+use crate::drivers::rabbitmq::consume::requeues::Round;
 use crate::drivers::rabbitmq::consume::subscription::Subscription;
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::drivers::rabbitmq::rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::engine::{Action, Credit, Driver, SortedQueue};
 use crate::error::{ErrorKind, Result};
-use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::consume::requeues::Round;
-use crate::drivers::rabbitmq::rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::message::Message;
 use crate::source::Prefetch;
-
-
-
-
 
 /// A queue that pushes nothing for this time, although it may, is taken to be empty.
 const QUIET: Duration = Duration::from_millis(250);
@@ -75,14 +70,14 @@ impl RabbitDriver {
 
     /// Opens a channel, and starts its first consumer unless a replacement does that.
     async fn start(&self, demand: Credit) -> Result<()> {
-        self.client.restorer.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
+        self.client.restorer().prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
         let tenure = match Tenure::of(&self.setup().profile, demand.limits.ordered) {
             Tenure::Fixed => self.fixed_tenure(),
             other => other,
         };
         self.open(tenure).await?;
-        self.client.has_logged_outage.store(false, Ordering::Relaxed);
+        self.client.end_outage();
         match tenure {
             Tenure::Free | Tenure::Anchored => {}
             Tenure::Fixed | Tenure::Keyed => self.subscribe(self.first_fixed_limit(demand)?).await?,
@@ -229,11 +224,7 @@ impl RabbitDriver {
         let requeued: Vec<_> = surplus.into_iter().flatten().map(|token| (token, Action::Requeue)).collect();
         self.settle(&requeued).await.map(drop)
     }
-}
 
-// JOINED: Stops the deliveries of a source that is about to requeue its messages.
-
-impl RabbitDriver {
     /// Ends the consumer. `flush` requeues the pushed messages later, after the older ones.
     pub(super) async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
         let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
@@ -246,7 +237,7 @@ impl RabbitDriver {
             return Ok(());
         }
         let setup = self.setup();
-        let keeps_order = match setup.profile.requeue_round() {
+        let keeps_order = match Round::of(&setup.profile) {
             Round::Unlimited => true,
             Round::PerConsumer if !setup.profile.delays_requeues() => {
                 // Above the limit in bytes, only their tags are kept.
@@ -287,6 +278,3 @@ fn is_among_requeued(open: &Subscription) -> bool {
         && !open.reading.has_dead_letters
         && open.failures() < Some(Message::SUSPICIOUS)
 }
-
-
-

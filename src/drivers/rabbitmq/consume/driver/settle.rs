@@ -7,7 +7,7 @@ use futures::future::join_all;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_until;
+use crate::drivers::rabbitmq::connect::count::count_until;
 use crate::drivers::rabbitmq::consume::requeues::{LONGEST_REQUEUE, Round};
 use crate::drivers::rabbitmq::consume::subscription::{Subscription, Token};
 use crate::drivers::rabbitmq::inspect::profile::is_requeued_as_copy;
@@ -58,7 +58,7 @@ impl RabbitDriver {
     /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round waits until the
     /// queue has grown by the last one.
     async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
-        let round = self.setup().profile.requeue_round();
+        let round = Round::of(&self.setup().profile);
         let end = after(SystemClock.now(), LONGEST_REQUEUE);
         let mut results = Vec::new();
         let mut length = self.grown_by(0, 0).await;
@@ -129,11 +129,7 @@ impl RabbitDriver {
                 )
             });
         }
-        self.with(token, |open| {
-            open.own_returns += usize::from(!token.is_returned_by_other);
-            open.has_own_returns_back = false;
-            open.requeue(token.tag)
-        })
+        self.with(token, |open| open.requeue_and_expect(token))
     }
 
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {

@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
 use crate::drivers::rabbitmq::connect::probes::{Answer, Probe};
-use crate::error::Escaped;
+use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
+use crate::drivers::rabbitmq::inspect::profile::Kind;
+use crate::error::{Escaped, Result};
 use crate::network::url::Address;
 
 
@@ -23,20 +26,47 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 const TICK: Duration = Duration::from_secs(1);
 
-pub(super) struct Vigil {
-    pub(super) client: Arc<Client>,
-    pub(super) queue: String,
+impl RabbitDriver {
+    /// Begins to probe the queue, if the source can move to another node.
+    pub(super) fn start_vigil(&self) -> Result<()> {
+        let (host, tenure) = self.on_open(|open| (Arc::clone(open.channel.host()), open.planner.tenure()))?;
+        let (setup, other_hosts) = (self.setup(), self.client.consuming().hosts_except(&host));
+        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
+        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
+        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
+            let vigil = Vigil {
+                client: Arc::clone(&self.client),
+                queue: self.queue.clone(),
+                host,
+                other_hosts,
+                slot: Arc::downgrade(&self.slot),
+                changing: Arc::clone(&self.changing),
+            };
+            let task = AbortOnDropHandle::new(tokio::spawn(vigil.keep()));
+            self.state().vigil = Some(task);
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop_vigil(&self) {
+        self.state().vigil = None;
+    }
+}
+
+struct Vigil {
+    client: Arc<Client>,
+    queue: String,
     /// The node of the source.
-    pub(super) host: Arc<Address>,
-    pub(super) other_hosts: Vec<Address>,
-    pub(super) slot: Weak<Mutex<Slot>>,
+    host: Arc<Address>,
+    other_hosts: Vec<Address>,
+    slot: Weak<Mutex<Slot>>,
     /// The lock of the driver for changes of its consumer.
-    pub(super) changing: Arc<tokio::sync::Mutex<()>>,
+    changing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Vigil {
     /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
-    pub(super) async fn keep(self) {
+    async fn keep(self) {
         let (mut own, mut is_silent) = (self.probe(&self.host), false);
         loop {
             // A source may stop its consumer after an error, so only an answer ends the silence.
@@ -74,7 +104,7 @@ impl Vigil {
     }
 
     fn probe(&self, host: &Address) -> Probe<'_> {
-        self.client.probes.of(host, &self.queue)
+        self.client.probes().of(host, &self.queue)
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
@@ -106,8 +136,8 @@ impl Vigil {
             "the queue is not responding on the current node, which may be cut off from its cluster; \
              switching to another node automatically"
         );
-        self.client.publisher.leave(&self.host, |_| true);
-        self.client.consuming.leave(&self.host);
+        self.client.publisher().leave(&self.host, |_| true);
+        self.client.consuming().leave(&self.host);
         if let Some(slot) = self.slot.upgrade() {
             slot.lock().close();
         }

@@ -9,7 +9,6 @@ use crate::drivers::rabbitmq::rules::declaration::{Declaration, Version};
 use crate::engine::Credit;
 use crate::source::Prefetch;
 
-
 /// A planner whose steps all succeed at once.
 struct Channel {
     planner: Planner,
